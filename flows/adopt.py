@@ -8,16 +8,13 @@ from __future__ import annotations
 
 from typing import Literal
 
-from prefect import flow
-
 import tasks.adopt
-from flows.runs import conclude_run, failed, inherits_parameters, name_run_as
-from tasks.outcomes import result_of
+from flows.runs import conclude_run, failed, flow, name_run_as
+from tasks.stages import run_stage
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
-@inherits_parameters
 @flow(name="adopt", flow_run_name=name_run_as("adopt {step}"))
 def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> FlowResult:
     """Run one step of the migration from the database at TIERING_PLATFORM_URL, which is only read.
@@ -43,10 +40,10 @@ def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> FlowResult:
         copied, counts = tasks.adopt.copy()
         tasks.adopt.show_collections(step, counts)
         row_count = sum(row.written for row in copied)
-    verified = tasks.adopt.verify(return_state=True)
-    compared, _ = result_of(verified)
+    verified = run_stage(tasks.adopt.verify)
+    compared, _ = verified.result
     tasks.adopt.show_datasets(step, compared)
     summary = f"{plural(row_count, 'row')} written, {sum(row.expected for row in compared):,} compared"
-    if verified.is_failed():
-        return failed(FlowResult(summary, row_count, {step: str(verified.message)}), f"{verified.message}. {summary}")
+    if verified.problem:
+        return failed(FlowResult(summary, row_count, {step: verified.problem}), f"{verified.problem}. {summary}")
     return conclude_run(FlowResult(summary, row_count))

@@ -10,14 +10,13 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from prefect import flow
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 import tasks.backup
-from flows.runs import conclude_run, failed, inherits_parameters, name_run, name_run_as, owner, run_now
-from tasks.outcomes import error_of, result_of, states_of
-from tiering.model.backup import BackupKind, StoreName
+from flows.runs import conclude_run, failed, flow, name_run, name_run_as, owner, run_now
+from tasks.stages import Stage, attempt_stage, results_of, run_stage, stages_of
+from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.model.results import BackupResult, FlowResult
 from tiering.model.text import plural
 
@@ -27,7 +26,6 @@ RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=2)
 """A store has at most two servers, the hot and the warm one. They are backed up concurrently."""
 
 
-@inherits_parameters
 @flow(name="backup", flow_run_name=name_run_as("back up {store} {kind}"), task_runner=RUNNER)
 def backup(
     store: StoreName,
@@ -55,21 +53,29 @@ def backup(
     if not sources:
         return conclude_run(BackupResult(f"nothing to back up: the settings name no {store}"), "Skipped")
 
-    backups = tasks.backup.take_backup.map(sources, store, kind, now, if_changed, proof)
-    verified = tasks.backup.verify.map(sources, backups, now)
-    # One test restore at a time: each needs a scratch server, and disk space for all of its data.
-    restored = [
-        tasks.backup.test_restore(server, backup_id, now, return_state=True)
-        for server, backup_id in zip(sources, verified, strict=True)
-        if proof
-    ]
+    taken = tasks.backup.take_backup.map(sources, store, kind, now, if_changed, proof)
+    verified = tasks.backup.verify.map(sources, taken, now)
+    restored = []
+    if proof:
+        # One test restore at a time: each needs a scratch server, and disk space for all of its data.
+        for server, backup_id in zip(sources, verified, strict=True):
+            restored.append(tasks.backup.test_restore(server, backup_id, now, return_state=True))
+    return _conclude_backups(store, sources, stages_of(taken), stages_of(verified), stages_of(restored))
 
-    problems = tasks.backup.report_failures(store, sources, states_of(backups), states_of(verified), restored)
-    proven = [entry for state in restored if state.is_completed() and (entry := state.result())]
+
+def _conclude_backups(
+    store: StoreName,
+    sources: list[str],
+    taken: list[Stage[str | None]],
+    verified: list[Stage[str | None]],
+    restored: list[Stage[CatalogueEntry | None]],
+) -> BackupResult:
+    """Report each step of each source, and end the run."""
+    problems = tasks.backup.report_failures(store, sources, taken, verified, restored)
+    proven = [entry for entry in results_of(restored) if entry]
     tasks.backup.show_backups(proven)
-    remarks = tasks.backup.list_remarks([*states_of(backups), *states_of(verified), *restored])
-    remarks += mirror_catalogue()
-    backup_ids = [backup_id for state in states_of(backups) if state.is_completed() and (backup_id := state.result())]
+    remarks = tasks.backup.list_remarks([*taken, *verified, *restored]) + mirror_catalogue()
+    backup_ids = [backup_id for backup_id in results_of(taken) if backup_id]
     if backup_ids or problems:
         summary = f"{plural(len(backup_ids), 'backup')} of {store} taken, {len(proven)} verified by a test restore"
         summary = "; ".join([summary, *remarks])
@@ -81,7 +87,6 @@ def backup(
     return conclude_run(result, "Completed" if backup_ids else "Skipped")
 
 
-@inherits_parameters
 @flow(name="backup-retention", flow_run_name=name_run)
 def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
     """Expire the backups, WAL and oplog that the retention rules no longer keep, and report the reason for each backup.
@@ -103,7 +108,6 @@ def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> 
     return conclude_run(FlowResult(summary, expired))
 
 
-@inherits_parameters
 @flow(name="log-gaps", flow_run_name=name_run)
 def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     """Check the WAL and oplog archives for gaps and lag. A problem fails the run and emits `tiering.log.gap`.
@@ -113,14 +117,14 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     Args:
         at: pretend it is this time. It needs a time zone, and does not schedule the run.
     """
-    gaps = result_of(tasks.backup.check_archive_gaps(run_now(at), ARCHIVE_LAG_MAX, return_state=True))
+    gaps = run_stage(tasks.backup.check_archive_gaps, run_now(at), ARCHIVE_LAG_MAX).result
     if gaps:
         tasks.backup.report_gaps(gaps)
     problems: dict[str, str] = {}
     for gap in gaps:
         archive = f"{gap.store}/{gap.source}"
         problems[archive] = f"{problems[archive]}; {gap.text}" if archive in problems else gap.text
-    if problem := result_of(tasks.backup.check_monitor_liveness(return_state=True)):
+    if problem := run_stage(tasks.backup.check_monitor_liveness).result:
         problems["monitor"] = problem
     if problems:
         summary = f"{plural(len(gaps), 'problem')} with the WAL and oplog archives"
@@ -130,8 +134,8 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
 
 def mirror_catalogue() -> list[str]:
     """Update the catalogue's copy in PostgreSQL. The bucket is authoritative, so a failure is only a remark."""
-    state = tasks.backup.mirror_catalogue(return_state=True)
-    return [] if state.is_completed() else [f"could not update the table tiering.backup: {error_of(state)}"]
+    problem = attempt_stage(tasks.backup.mirror_catalogue).problem
+    return [f"could not update the table tiering.backup: {problem}"] if problem else []
 
 
 def _format_problems(problems: dict[str, str]) -> str:

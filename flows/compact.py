@@ -4,21 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from prefect import flow
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 import tasks.compact
-from flows.runs import conclude_run, inherits_parameters, name_run, owner
+from flows.runs import conclude_run, flow, name_run, owner
 from tasks.lifecycle import choose_datasets
-from tasks.outcomes import error_of, states_of
+from tasks.parameters import run_scope
+from tasks.stages import after, problems_of, results_of, run_stage
 from tiering.model.results import FlowResult
 
 RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
 """One dataset at a time, because compaction sorts in memory."""
 
 
-@inherits_parameters
 @flow(name="compact", flow_run_name=name_run, task_runner=RUNNER)
 def compact(
     data_class: str | None = None,
@@ -34,18 +33,15 @@ def compact(
         at: used only in the run's name; compaction does not depend on time.
         dry_run: publish what would be compacted, and change nothing.
     """
-    datasets = choose_datasets(data_class, dataset)
+    chosen = run_stage(choose_datasets, *run_scope(data_class, dataset))
+    datasets = chosen.result
     if not datasets:
         return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
-    tasks.compact.prepare(dry_run)
-    futures = tasks.compact.compact_dataset.map(datasets, owner(), dry_run)
+    prepared = after(chosen).run(tasks.compact.prepare, dry_run)
+    compacted = {
+        name: after(prepared).submit(tasks.compact.compact_dataset, name, owner(), dry_run) for name in datasets
+    }
 
-    results = []
-    problems = {}
-    for name, state in zip(datasets, states_of(futures), strict=True):
-        if state.is_completed():
-            results += state.result()
-        else:
-            problems[name] = error_of(state)
+    results = [result for dataset_results in results_of(compacted.values()) for result in dataset_results]
     summary = tasks.compact.show_compacted(results, dry_run)
-    return conclude_run(FlowResult(summary, len(results), problems))
+    return conclude_run(FlowResult(summary, len(results), problems_of(compacted)))

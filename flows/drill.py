@@ -6,25 +6,22 @@ produced either way. A recovery waits for approval before it writes. Both have a
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from datetime import UTC, datetime
-from typing import cast
+from typing import Any
 
-from prefect import State, flow, get_run_logger, runtime
-from prefect.states import Cancelled
-from prefect.utilities.annotations import quote
+from prefect import get_run_logger, runtime
 from pydantic import AwareDatetime
 
 import tasks.drill
-from flows.runs import add_outcome_to_name, completed, failed, inherits_parameters, name_run_as, owner, run_now
-from tasks.outcomes import result_of
-from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
+import tasks.recover
+from flows.runs import cancel_unapproved, completed, failed, flow, name_run_as, owner, run_now
+from tasks.approval import request_approval
+from tasks.stages import Stage, after, join_stages, run_stage
 from tiering.model.backup import StoreName
 from tiering.model.recovery import DrillPlan, DrillReport, Incident, RecoveryOutcome, RecoveryPoint, round_up_to_second
 
-APPROVAL_SECONDS = 4 * 3600
 
-
-@inherits_parameters
 @flow(name="dr-drill", flow_run_name=name_run_as("drill tier {tier} {incident}"))
 def dr_drill(
     tier: int = 1,
@@ -51,43 +48,32 @@ def dr_drill(
         return completed(None, reason, "Skipped")
     # A person can start a run before its scheduled time.
     incident_at = run_now(at) if at else round_up_to_second(min(attempt_began_at(None), datetime.now(UTC)))
-    with resource_scope():
-        choice = reraise_task_error(
-            tasks.drill.choose_points(tier, incident, seed, incident_at, check, quick, return_state=True)
-        )
-        if result_of(choice).needs_search:
-            choice = reraise_task_error(tasks.drill.search_corruption(wait_for=after_stages(choice), return_state=True))
-        plan = result_of(choice)
-        previous = after_stages(choice)
+    with ExitStack() as resources:
+        chosen = run_stage(tasks.drill.choose_points, resources, tier, incident, seed, incident_at, check, quick)
+        drill, plan = chosen.result
+        previous: Stage[Any] = chosen
+        if plan.needs_search:
+            previous = after(chosen).run(tasks.drill.search_corruption, drill)
+            plan = previous.result
         for point in plan.points:
-            previous = after_stages(_drill_point(plan, point, previous))
-        measured = tasks.drill.measure_rto_rpo(wait_for=previous, return_state=True)
+            previous = _drill_point(drill, plan, point, previous)
+        measured = after(previous).run(tasks.drill.measure_rto_rpo, drill)
     return conclude_drill(measured)
 
 
-def _drill_point(plan: DrillPlan, point: RecoveryPoint, previous: list[object]) -> State[None]:
+def _drill_point(
+    drill: tasks.drill.RecoveryDrill, plan: DrillPlan, point: RecoveryPoint, previous: Stage[Any]
+) -> Stage[None]:
     """Restore and verify all sources in parallel, compare them, at the latest point probe them, and stop them."""
-    restored = [
-        tasks.drill.restore_to_scratch.submit(point, source, wait_for=previous)  # type: ignore[call-overload]
-        for source in plan.sources
-    ]
-    verified = [
-        tasks.drill.verify_restore.submit(point, source, wait_for=after_stages(restore))  # type: ignore[call-overload]
-        for source, restore in zip(plan.sources, restored, strict=True)
-    ]
-    # This waits for every source, and raises a task's exception before the stores are compared.
-    results_of([*restored, *verified])
-    compared = reraise_task_error(
-        tasks.drill.compare_stores(point, wait_for=after_stages(*verified), return_state=True)
-    )
+    restored = {
+        source: after(previous).submit(tasks.drill.restore_to_scratch, drill, point, source) for source in plan.sources
+    }
+    verified = [after(restored[source]).submit(tasks.drill.verify_restore, drill, point, source) for source in restored]
+    join_stages(*restored.values(), *verified)
+    compared = after(*verified).run(tasks.drill.compare_stores, drill, point)
     # One component at a time, because its probes are timed.
-    probed = [
-        reraise_task_error(tasks.drill.probe_component(component, wait_for=after_stages(compared), return_state=True))
-        for component in plan.components_at(point)
-    ]
-    return reraise_task_error(
-        tasks.drill.stop_servers(point, wait_for=after_stages(*probed or [compared]), return_state=True)
-    )
+    probed = [after(compared).run(tasks.drill.probe_component, drill, name) for name in plan.components_at(point)]
+    return after(*probed or [compared]).run(tasks.drill.stop_servers, drill, point)
 
 
 def attempt_began_at(at: datetime | None) -> datetime:
@@ -95,22 +81,19 @@ def attempt_began_at(at: datetime | None) -> datetime:
     return datetime.now(UTC) if at is None and runtime.flow_run.run_count > 1 else run_now(at)
 
 
-def conclude_drill(measured: State[DrillReport]) -> DrillReport:
+def conclude_drill(measured: Stage[DrillReport]) -> DrillReport:
     """Sign a drill's report, send notifications, publish the report, and return the run's final state."""
-    report = result_of(measured)
+    report = measured.result
     title, body = tasks.drill.summary_of(report)
-    evidence = tasks.drill.keep_evidence(quote(report), wait_for=after_stages(measured))
-    notified = tasks.drill.send_notification(
-        title, body, report.passed, wait_for=after_stages(measured), return_state=True
-    )
-    tasks.drill.show_report(report, result_of(notified), evidence)
+    signed = after(measured).run(tasks.drill.keep_evidence, report)
+    notified = after(measured).run(tasks.drill.send_notification, title, body, report.passed)
+    tasks.drill.show_report(report, notified.result, signed.result)
     get_run_logger().info(body)
     if report.passed:
         return completed(report, title, outcome="passed")
     return failed(report, body, outcome=f"failed with {', '.join(tasks.drill.failure_codes(report))}")
 
 
-@inherits_parameters
 @flow(name="recover", flow_run_name=name_run_as("recover from {incident} to {to}, started"))
 def recover(
     to: str = "latest",
@@ -142,64 +125,43 @@ def recover(
         return failed(None, problem)
 
     run_dir = f"{directory}/{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
-    choice = tasks.drill.choose_destinations(incident, stores or [], into or {}, run_dir, return_state=True)
-    destinations = result_of(choice)
-    previous = after_stages(choice)
+    chosen = run_stage(tasks.recover.choose_destinations, incident, stores or [], into or {}, run_dir)
+    destinations = chosen.result
     if not destinations.into:
         return completed(None, "no store is down or empty; to restore one anyway, name it in `stores`", "Skipped")
+    previous: Stage[Any] = chosen
     if check:
-        searched = tasks.drill.find_last_good_time(check, wait_for=previous, return_state=True)
-        if (target := result_of(searched)) is None:
+        previous = after(chosen).run(tasks.recover.find_last_good_time, check)
+        if previous.result is None:
             return completed(None, "`check` returns no rows at the latest recovery point", "Skipped")
-        to = target
-        previous = after_stages(searched)
+        to = previous.result
 
-    planned = tasks.drill.plan_recovery(
-        to, quote(destinations), timeline, cluster, wait_for=previous, return_state=True
-    )
-    plan = result_of(planned)
-    if not (approved_by := tasks.drill.request_approval(plan, APPROVAL_SECONDS)):
-        return cast(None, cancel_unapproved())
+    planned = after(previous).run(tasks.recover.plan_recovery, to, destinations, timeline, cluster)
+    plan = planned.result
+    approved_by = request_approval(plan)
+    if approved_by is None:
+        return cancel_unapproved()
 
-    with resource_scope():
-        begin_state = tasks.drill.begin_recovery(
-            quote(destinations.into),
-            quote(plan),
-            approved_by,
-            owner(),
-            wait_for=after_stages(planned),
-            return_state=True,
-        )
-        restored = [
-            reraise_task_error(
-                tasks.drill.recover_source(source, wait_for=after_stages(begin_state), return_state=True)
-            )
-            for source in result_of(begin_state)
-        ]
-        finished = tasks.drill.finish_recovery(
-            quote(plan.at), approved_by, wait_for=after_stages(*restored), return_state=True
-        )
+    with ExitStack() as resources:
+        begun = after(planned).run(tasks.recover.begin_recovery, resources, destinations, plan, approved_by, owner())
+        recovery = begun.result
+        restored = [after(begun).run(tasks.recover.recover_source, recovery, source) for source in recovery.sources]
+        finished = after(*restored).run(tasks.recover.finish_recovery, recovery, plan.at, approved_by)
 
-    outcome = result_of(finished)
-    tasks.drill.show_recovery(plan, outcome.recovered, outcome.remarks)
+    outcome = finished.result
+    tasks.recover.show_recovery(plan, outcome.recovered, outcome.remarks)
     problems = "; ".join(outcome.failures) or outcome.loss
     title = f"{'FAILED to recover' if problems else 'Recovered'} to {plan.moment}, approved by {approved_by}"
     body = "\n".join([*(recovered.text for recovered in outcome.recovered), *outcome.remarks, *destinations.warnings])
-    tasks.drill.send_notification(title, body, not problems, wait_for=after_stages(finished), return_state=True)
+    after(finished).attempt(tasks.drill.send_notification, title, body, not problems)
     get_run_logger().info(body)
     return failed(outcome, problems) if problems else completed(outcome, title)
 
 
-def _describe_conflict(incident: Incident, to: str, check: str | None) -> str:
-    """Return why the parameters of a recovery contradict each other; "" if they do not."""
+def _describe_conflict(incident: Incident, to: str, check: str | None) -> str | None:
+    """Return why the parameters of a recovery contradict each other, if they do."""
     if check and (incident is not Incident.DATA_CORRUPTION or to != "latest"):
         return "`check` finds the target of a data_corruption: choose that incident, and leave `to` at latest"
     if incident is Incident.DATA_CORRUPTION and to == "latest" and not check:
         return "the latest point has the corruption too: set `to` to a time before it, or give a `check` that finds it"
-    return ""
-
-
-def cancel_unapproved() -> State[None]:
-    """End a flow's run as Cancelled, because its plan was not approved."""
-    add_outcome_to_name("not approved")
-    return Cancelled(message="not approved: nothing was changed")
+    return None

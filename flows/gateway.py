@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from prefect import flow
 from pydantic import AwareDatetime
 
 import tasks.gateway
-from flows.runs import conclude_run, inherits_parameters, name_run, run_now
-from tasks.outcomes import error_of
+from flows.runs import conclude_run, flow, name_run, run_now
+from tasks.stages import after, problems_of, results_of, run_stage
 from tiering.model.results import FlowResult
 
 
-@inherits_parameters
 @flow(name="trim", flow_run_name=name_run)
 def trim(at: AwareDatetime | None = None) -> FlowResult:
     """Trim the documents that are older than their window in `hot_windows:`, including unused recalled ones.
@@ -21,9 +19,10 @@ def trim(at: AwareDatetime | None = None) -> FlowResult:
             the run.
     """
     now = run_now(at)
-    states = {name: tasks.gateway.trim(name, now, return_state=True) for name in tasks.gateway.list_collections()}
-    trimmed = [state.result() for state in states.values() if state.is_completed()]
-    problems = {name: error_of(state) for name, state in states.items() if not state.is_completed()}
-    if not states:
+    listed = run_stage(tasks.gateway.list_collections)
+    if not listed.result:
         return conclude_run(FlowResult("`tiering gateway trim` has not been run"), "Skipped")
-    return conclude_run(FlowResult("; ".join(trimmed) or "nothing trimmed", len(trimmed), problems))
+    trimmed = {name: after(listed).attempt(tasks.gateway.trim, name, now) for name in listed.result}
+
+    summaries = results_of(trimmed.values())
+    return conclude_run(FlowResult("; ".join(summaries) or "nothing trimmed", len(summaries), problems_of(trimmed)))

@@ -19,14 +19,16 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from prefect import allow_failure, flow, get_run_logger, runtime
+from prefect import allow_failure, get_run_logger, runtime
 from prefect.futures import PrefectFuture, as_completed, wait
 from pydantic import AwareDatetime
 
-from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
+from flows.runs import conclude_run, flow, name_run, owner, run_now
 from tasks.lifecycle import MoveGroup, check, choose_datasets, commit, copy, group_of, seal, verify
+from tasks.parameters import run_scope
 from tasks.run_steps import TaskSteps, run_moves
 from tasks.runner import ThreadsOrDask, groups_at_once
+from tasks.stages import run_stage
 from tiering.model import State, Transition
 from tiering.model.results import MoveResult
 
@@ -62,7 +64,6 @@ def fan_out(groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) ->
         raise
 
 
-@inherits_parameters
 @flow(name="hot-to-warm", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def hot_to_warm(
     data_class: str | None = None,
@@ -82,7 +83,6 @@ def hot_to_warm(
     return _run_transition(Transition.HOT_TO_WARM, data_class, dataset, at, dry_run)
 
 
-@inherits_parameters
 @flow(name="compress", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def compress(
     data_class: str | None = None,
@@ -102,7 +102,6 @@ def compress(
     return _run_transition(Transition.COMPRESS, data_class, dataset, at, dry_run)
 
 
-@inherits_parameters
 @flow(name="warm-to-cold", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def warm_to_cold(
     data_class: str | None = None,
@@ -122,7 +121,6 @@ def warm_to_cold(
     return _run_transition(Transition.WARM_TO_COLD, data_class, dataset, at, dry_run)
 
 
-@inherits_parameters
 @flow(name="archive", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def archive(
     data_class: str | None = None,
@@ -142,7 +140,6 @@ def archive(
     return _run_transition(Transition.ARCHIVE, data_class, dataset, at, dry_run)
 
 
-@inherits_parameters
 @flow(name="expire", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def expire(
     data_class: str | None = None,
@@ -169,7 +166,8 @@ def _run_transition(
     now = run_now(at)
     wait_seconds = time.time() - runtime.flow_run.scheduled_start_time.timestamp()
     get_run_logger().info("at %s, started %.1f s after it was scheduled", now.isoformat(), wait_seconds)
-    datasets = choose_datasets(data_class, dataset)
+    chosen = run_stage(choose_datasets, *run_scope(data_class, dataset))
+    datasets = chosen.result
     if not datasets:
         reason = f"nothing to do: no dataset of the class {data_class} moves between tiers"
         return conclude_run(MoveResult(reason), "Skipped")
@@ -183,6 +181,7 @@ def _run_transition(
         lanes=groups_at_once,
         dry_run=dry_run,
         wait_seconds=wait_seconds,
+        upstream=[chosen],
     )
     return _conclude_moves(run_moves(steps, transition, datasets), transition)
 

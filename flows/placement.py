@@ -7,14 +7,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from prefect import flow, get_run_logger
+from prefect import get_run_logger
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
-from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
+from flows.runs import conclude_run, flow, name_run, owner, run_now
 from tasks.lifecycle import choose_datasets
-from tasks.outcomes import error_of, states_of
+from tasks.parameters import run_scope
 from tasks.placement import place_dataset, show_placement
+from tasks.stages import after, problems_of, results_of, run_stage
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
@@ -22,7 +23,6 @@ RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
 """One dataset at a time, because each may install tables."""
 
 
-@inherits_parameters
 @flow(name="placement", flow_run_name=name_run, task_runner=RUNNER)
 def placement(
     data_class: str | None = None,
@@ -38,20 +38,18 @@ def placement(
         at: pretend it is this time. It needs a time zone, and does not schedule the run.
         dry_run: publish the terms of every score, and record nothing.
     """
-    datasets = choose_datasets(data_class, dataset)
+    chosen = run_stage(choose_datasets, *run_scope(data_class, dataset))
+    datasets = chosen.result
     if not datasets:
         return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
-    futures = place_dataset.map(datasets, run_now(at), owner(), dry_run)
+    placed = {name: after(chosen).submit(place_dataset, name, run_now(at), owner(), dry_run) for name in datasets}
 
     date_count = 0
-    problems = {}
-    for name, state in zip(datasets, states_of(futures), strict=True):
-        if not state.is_completed():
-            problems[name] = error_of(state)
-            continue
-        result = state.result()
+    for result in results_of(placed.values()):
         show_placement(result)
         date_count += result.shifts_changed
-        get_run_logger().info("%s: %s; %d dates changed", name, result.outcome.heat, result.shifts_changed)
+        get_run_logger().info(
+            "%s: %s; %d dates changed", result.outcome.dataset, result.outcome.heat, result.shifts_changed
+        )
     summary = "dry run, nothing was changed" if dry_run else f"{plural(date_count, 'date')} changed"
-    return conclude_run(FlowResult(summary, date_count, problems))
+    return conclude_run(FlowResult(summary, date_count, problems_of(placed)))

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from typing import Literal
 
-from prefect import flow
 from pydantic import AwareDatetime
 
 import tasks.preload
-from flows.runs import conclude_run, inherits_parameters, name_run, run_now
+from flows.runs import conclude_run, flow, name_run, run_now
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
-@inherits_parameters
 @flow(name="train-preload", flow_run_name=name_run)
 def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | None = None) -> FlowResult:
     """Train on the reads of the last six weeks. A model that is no better than simple rules is not deployed.
@@ -27,7 +25,6 @@ def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | 
     return conclude_run(FlowResult(str(training)))
 
 
-@inherits_parameters
 @flow(name="collect-reads", flow_run_name=name_run)
 def collect_reads() -> FlowResult:
     """Move the read log from its capped Redis stream to S3."""

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from prefect import flow
 from pydantic import AwareDatetime
 
-from flows.runs import completed, failed, inherits_parameters, name_run, owner, run_now
-from tasks.outcomes import result_of
+from flows.runs import completed, failed, flow, name_run, owner, run_now
 from tasks.reconcile import reconcile_stores, reconcile_unattended, show_reconciled
+from tasks.stages import run_stage
 from tiering.model.reconcile import Reconciled
 
 
-@inherits_parameters
 @flow(name="reconcile", flow_run_name=name_run)
 def reconcile(
     at: AwareDatetime | None = None, dry_run: bool = False, accept_loss: bool = False, unattended: bool = False
@@ -31,7 +29,7 @@ def reconcile(
         if result is None:
             return completed(Reconciled((), (), ()), "not reconciled: this needs a person")
     else:
-        result = result_of(reconcile_stores(run_now(at), owner(), dry_run, accept_loss, return_state=True))
+        result = run_stage(reconcile_stores, run_now(at), owner(), dry_run, accept_loss).result
     show_reconciled(result)
     message = f"{'dry run: ' if dry_run else ''}{result.summary}"
     return failed(result, message) if result.losses else completed(result, message)

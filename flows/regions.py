@@ -6,32 +6,29 @@ without Prefect, whose own database may be in the lost region.
 
 from __future__ import annotations
 
-from typing import cast
+from contextlib import ExitStack
+from typing import Any
 
-from prefect import State, flow
-from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
 import tasks.regions
-from flows.drill import APPROVAL_SECONDS, attempt_began_at, cancel_unapproved, conclude_drill
-from flows.runs import completed, failed, inherits_parameters, name_run, name_run_as, owner
-from tasks.drill import request_approval
-from tasks.outcomes import result_of
-from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
+from flows.drill import attempt_began_at, conclude_drill
+from flows.runs import cancel_unapproved, completed, failed, flow, name_run, name_run_as, owner
+from tasks.approval import request_approval
+from tasks.stages import Stage, after, join_stages, run_stage
 from tiering.model.recovery import DrillReport
-from tiering.model.regions import Picture, Switch, SwitchPlan
+from tiering.model.regions import Picture, Switch
 
 ONE_REGION_MESSAGE = "there is only one region: nothing to do"
 
 
-@inherits_parameters
 @flow(name="replication", flow_run_name=name_run)
 def replication() -> Picture | None:
     """Show the replication status of every region. The run ends as Failed if anything needs attention.
 
     The monitor polls once a minute, and starts this flow when a replica falls behind or catches up.
     """
-    picture = result_of(tasks.regions.check_regions(return_state=True))
+    picture = run_stage(tasks.regions.check_regions).result
     if picture is None:
         return completed(None, ONE_REGION_MESSAGE, "Skipped")
     tasks.regions.show_region_status(picture)
@@ -40,7 +37,6 @@ def replication() -> Picture | None:
     return completed(picture, f"{picture.primary} takes writes, and every replica is up to date")
 
 
-@inherits_parameters
 @flow(name="failover", flow_run_name=name_run_as("fail over to {to}"))
 def failover(to: str) -> Switch | None:
     """Promote another region to primary. The run pauses for approval in the Prefect UI.
@@ -53,14 +49,12 @@ def failover(to: str) -> Switch | None:
     return _switch_region(to)
 
 
-@inherits_parameters
 @flow(name="failback", flow_run_name=name_run_as("fail back to the primary region"))
 def failback() -> Switch | None:
     """Switch back to the policy's primary region once its stores are replicas. The run pauses for approval."""
     return _switch_region(None)
 
 
-@inherits_parameters
 @flow(name="region-drill", flow_run_name=name_run_as("drill a failover"))
 def region_drill(at: AwareDatetime | None = None) -> DrillReport | None:
     """Simulate the loss of the primary and promote clones of the replicas; measure RTO and RPO, sign, notify.
@@ -68,72 +62,54 @@ def region_drill(at: AwareDatetime | None = None) -> DrillReport | None:
     Args:
         at: pretend it is this time. It needs a time zone, and does not schedule the run.
     """
-    with resource_scope():
-        drill_state = tasks.regions.open_drill(attempt_began_at(at), return_state=True)
-        if not result_of(drill_state):
+    with ExitStack() as resources:
+        opened = run_stage(tasks.regions.open_drill, resources, attempt_began_at(at))
+        drill = opened.result
+        if drill is None:
             return completed(None, ONE_REGION_MESSAGE, "Skipped")
-        checks = [
-            reraise_task_error(check(wait_for=after_stages(drill_state), return_state=True))
-            for check in (tasks.regions.check_replicas, tasks.regions.check_guard)
-        ]
-        mirrors = tasks.regions.find_mirrors(wait_for=after_stages(drill_state), return_state=True)
-        checks += [
-            reraise_task_error(tasks.regions.compare_bucket(bucket, wait_for=after_stages(mirrors), return_state=True))
-            for bucket in result_of(mirrors)
-        ]
-        allowed = reraise_task_error(tasks.regions.check_privileges(wait_for=after_stages(*checks), return_state=True))
-        failed_over = reraise_task_error(
-            tasks.regions.fail_over_to_clones(wait_for=after_stages(allowed), return_state=True)
-        )
-        measured = tasks.regions.measure_rto_rpo(wait_for=after_stages(failed_over), return_state=True)
+        replicas = after(opened).run(tasks.regions.check_replicas, drill)
+        guard = after(opened).run(tasks.regions.check_guard, drill)
+        mirrors = after(opened).run(tasks.regions.find_mirrors, drill)
+        buckets = [after(mirrors).run(tasks.regions.compare_bucket, drill, bucket) for bucket in mirrors.result]
+        privileges = after(replicas, guard, *buckets).run(tasks.regions.check_privileges, drill)
+        failed_over = after(privileges).run(tasks.regions.fail_over_to_clones, drill)
+        measured = after(failed_over).run(tasks.regions.measure_rto_rpo, drill)
     return conclude_drill(measured)
 
 
 def _switch_region(to: str | None) -> Switch | None:
-    planned = tasks.regions.plan_switch(to, return_state=True)
-    plan = result_of(planned)
+    planned = run_stage(tasks.regions.plan_switch, to)
+    plan = planned.result
     if plan is None:
         return completed(None, ONE_REGION_MESSAGE, "Skipped")
     if plan.refusals:
         return failed(None, "; ".join(plan.refusals))
-    approved_by = plan.approved_by or request_approval(plan, APPROVAL_SECONDS)
-    if not approved_by:
-        return cast(None, cancel_unapproved())
+    approved_by = plan.approved_by or request_approval(plan)
+    if approved_by is None:
+        return cancel_unapproved()
 
-    with resource_scope():
-        announced = _promote_region(plan, approved_by, planned)
-        result = result_of(
-            tasks.regions.reconcile(quote(result_of(announced)), wait_for=after_stages(announced), return_state=True)
-        )
-    remark = f"reconciled: {result.reconciled.summary}" if result.reconciled else "run `tiering reconcile` there"
-    return completed(result, f"{result.to} has replaced {result.old}, approved by {result.approved_by}; {remark}")
+    with ExitStack() as resources:
+        begun = after(planned).run(tasks.regions.begin_switch, resources, plan, approved_by, owner())
+        run, promotion_rounds = begun.result
+        fenced = after(begun).run(tasks.regions.fence, run, plan.old)
+        drained = after(fenced).run(tasks.regions.drain, run)
+        promoted: list[Stage[Any]] = [drained]
+        for stores in promotion_rounds:
+            promoted = _promote_stores(run, stores, promoted)
+        verified = [after(*promoted).run(tasks.regions.verify, run, store) for store in drained.result]
+        announced = after(*verified).run(tasks.regions.announce, run)
+        switch = after(announced).run(tasks.regions.reconcile, announced.result).result
+    remark = f"reconciled: {switch.reconciled.summary}" if switch.reconciled else "run `tiering reconcile` there"
+    return completed(switch, f"{switch.to} has replaced {switch.old}, approved by {switch.approved_by}; {remark}")
 
 
-def _promote_region(plan: SwitchPlan, approved_by: str, planned: State[SwitchPlan | None]) -> State[Switch]:
-    """Run the steps of an approved failover. An error in one of them is raised before the next starts."""
-    start = reraise_task_error(
-        tasks.regions.begin_switch(quote(plan), approved_by, owner(), wait_for=after_stages(planned), return_state=True)
-    )
-    fenced = reraise_task_error(tasks.regions.fence(quote(plan.old), wait_for=after_stages(start), return_state=True))
-    drained = reraise_task_error(tasks.regions.drain(wait_for=after_stages(fenced), return_state=True))
-
-    previous = after_stages(drained)
-    for stores in result_of(start):
+def _promote_stores(
+    run: tasks.regions.FailoverRun, stores: tuple[str, ...], previous: list[Stage[Any]]
+) -> list[Stage[Any]]:
+    """Promote the stores of one round in parallel."""
+    if len(stores) == 1:
         # A lone promotion may wait for an operator, so it runs in the flow's thread, which alone can be cancelled.
-        if len(stores) == 1:
-            previous = after_stages(
-                reraise_task_error(tasks.regions.promote(quote(stores[0]), wait_for=previous, return_state=True))
-            )
-        else:
-            promoted = [
-                tasks.regions.promote.submit(quote(store), wait_for=previous)  # type: ignore[call-overload]
-                for store in stores
-            ]
-            results_of(promoted)
-            previous = after_stages(*promoted)
-
-    verified = [
-        reraise_task_error(tasks.regions.verify(quote(store), wait_for=previous, return_state=True))
-        for store in result_of(drained)
-    ]
-    return tasks.regions.announce(wait_for=after_stages(*verified), return_state=True)
+        return [after(*previous).run(tasks.regions.promote, run, stores[0])]
+    promoted = [after(*previous).submit(tasks.regions.promote, run, store) for store in stores]
+    join_stages(*promoted)
+    return promoted

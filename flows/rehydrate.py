@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from prefect import flow, get_run_logger
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 import tasks.rehydrate
-from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
-from tasks.outcomes import error_of, states_of
+from flows.runs import conclude_run, flow, name_run, owner, run_now
+from tasks.stages import after, problems_of, results_of, run_stage
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
@@ -18,7 +17,6 @@ RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
 """One unit at a time, because each is decoded in memory and locks the warm table."""
 
 
-@inherits_parameters
 @flow(name="rehydrate", flow_run_name=name_run, task_runner=RUNNER)
 def rehydrate(
     dataset: str, begin: AwareDatetime, end: AwareDatetime, keep_for: str = "7d", at: AwareDatetime | None = None
@@ -37,17 +35,14 @@ def rehydrate(
     """
     now = run_now(at)
     until = tasks.rehydrate.expiry_of_copies(now, keep_for)
-    units = tasks.rehydrate.find_units(dataset, begin, end)
-    futures = tasks.rehydrate.rehydrate_unit.map([entry.unit.name for entry in units], units, now, until, owner())
+    found = run_stage(tasks.rehydrate.find_units, dataset, begin, end)
+    rehydrated = {
+        str(request.unit): after(found).submit(tasks.rehydrate.rehydrate_unit, request, now, until, owner())
+        for request in found.result
+    }
 
-    results = []
-    problems = {}
-    for requested, state in zip(units, states_of(futures), strict=True):
-        if state.is_completed():
-            results.append(state.result())
-            get_run_logger().info("%s: %s %s", requested.unit, results[-1].state, results[-1].text)
-        else:
-            problems[str(requested.unit)] = error_of(state)
+    results = results_of(rehydrated.values())
+    problems = problems_of(rehydrated)
     tasks.rehydrate.show_rehydrated(dataset, results)
     waiting = [result for result in results if result.state == "waiting"]
     readable = sum(unit.until is not None for unit in results)

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from typing import cast
+from contextlib import ExitStack
 
-from prefect import flow
 from pydantic import AwareDatetime
 
-import tasks.drill
 import tasks.repair
-from flows.drill import APPROVAL_SECONDS, cancel_unapproved
-from flows.runs import conclude_run, failed, inherits_parameters, name_run_as, owner
-from tasks.outcomes import result_of
-from tasks.stages import after_stages, resource_scope
+from flows.runs import cancel_unapproved, conclude_run, failed, flow, name_run_as, owner
+from tasks.approval import request_approval
+from tasks.stages import after, run_stage
 from tiering.model.repair import RepairRequest
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
-@inherits_parameters
 @flow(name="repair", flow_run_name=name_run_as("repair {table}"))
 def repair(
     table: str = "",
@@ -59,16 +55,17 @@ def repair(
         inserts_missing=insert_missing, fire=tuple(fire or ()), suppress=tuple(suppress or ()),
         trusts_keys=same_rows, keep_hours=keep_hours,
     )  # fmt: skip
-    with resource_scope():
-        compared = tasks.repair.compare_rows(request, return_state=True)
-        plan = result_of(compared)
+    with ExitStack() as resources:
+        compared = run_stage(tasks.repair.compare_rows, resources, request)
+        side_copy, plan = compared.result
         if plan.obstacles:
             tasks.repair.show_repair(plan)
             return conclude_run(FlowResult(plan.verdict, 0, plan.problems))
-        if not (approved_by := tasks.drill.request_approval(plan, APPROVAL_SECONDS)):
-            return cast(None, cancel_unapproved())
+        approved_by = request_approval(plan)
+        if approved_by is None:
+            return cancel_unapproved()
         actor = f"{owner()}, approved by {approved_by}"
-        report = result_of(tasks.repair.put_rows_back(actor, wait_for=after_stages(compared), return_state=True))
+        report = after(compared).run(tasks.repair.put_rows_back, side_copy, actor).result
     tasks.repair.show_repair(report)
     summary = f"{report.verdict}: {plural(report.written_count, 'row')} written; approved by {approved_by}"
     return conclude_run(FlowResult(summary, report.written_count, report.problems))

@@ -5,16 +5,14 @@ A restore takes hours, so no worker waits for it: each scheduled run polls once.
 
 from __future__ import annotations
 
-from prefect import flow
 from pydantic import AwareDatetime
 
 import tasks.restores
-from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
+from flows.runs import conclude_run, flow, name_run, owner, run_now
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
-@inherits_parameters
 @flow(name="rehydrate-objects", flow_run_name=name_run)
 def rehydrate_objects(
     dataset: str | None = None,

@@ -2,7 +2,6 @@
 
 A flow is written like this. Prefect's form shows the descriptions under `Args`, so every parameter needs one.
 
-    @inherits_parameters
     @flow(name="sweep", flow_run_name=name_run)
     def sweep(at: AwareDatetime | None = None) -> FlowResult:
         ...
@@ -16,17 +15,18 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TypeVar, cast
+from typing import Any, ParamSpec, TypeVar, cast
 
-from prefect import runtime
+from prefect import Flow, runtime
 from prefect.exceptions import FailedRun
-from prefect.states import Completed, Failed
+from prefect.states import Cancelled, Completed, Failed
 
 from tasks.outcomes import rename_run
-from tasks.parameters import inherits_parameters as inherits_parameters
+from tasks.parameters import TieringFlow
 from tiering.model.results import FlowResult
 from tiering.model.text import abbreviate, one_line
 
+P = ParamSpec("P")
 T = TypeVar("T")
 Result = TypeVar("Result", bound=FlowResult)
 
@@ -36,6 +36,11 @@ PROBLEMS_MAX = 5
 PROBLEM_CHARACTERS_MAX = 400
 OUTCOME_CHARACTERS_MAX = 80
 _CLAUSE_END = re.compile(r"; |\. |\n")
+
+
+def flow(**options: Any) -> Callable[[Callable[P, T]], Flow[P, T]]:
+    """Prefect's `@flow`, for a flow whose runs inherit empty parameters from their deployment."""
+    return lambda function: TieringFlow(function, **options)
 
 
 def run_now(at: datetime | None) -> datetime:
@@ -101,6 +106,12 @@ def failed(result: T, message: str, *, outcome: str = "") -> T:
     error = FailedRun(message)
     vars(error)["result"] = result
     return cast(T, Failed(message=message, data=error))
+
+
+def cancel_unapproved() -> T | None:
+    """End a flow's run as Cancelled, because its plan was not approved."""
+    add_outcome_to_name("not approved")
+    return cast(None, Cancelled(message="not approved: nothing was changed"))
 
 
 def conclude_run(result: Result, name: str = "Completed", *, outcome: str = "") -> Result:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from typing import Literal
 
-from prefect import flow
 from pydantic import AwareDatetime
 
 import tasks.scaling
-from flows.runs import conclude_run, inherits_parameters, name_run, run_now
-from tasks.outcomes import result_of
+from flows.runs import conclude_run, flow, name_run, run_now
+from tasks.stages import run_stage
 from tiering.model.results import FlowResult
 
 
-@inherits_parameters
 @flow(name="autoscale", flow_run_name=name_run)
 def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgresql"] = "redis") -> FlowResult:
     """Measure a store's utilisation, and add or remove a node if a threshold is crossed.
@@ -23,5 +21,5 @@ def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgres
         store: the Redis Cluster, whose nodes are masters, or PostgreSQL, whose nodes are replicas.
     """
     scale = tasks.scaling.scale_redis if store == "redis" else tasks.scaling.scale_postgresql
-    state = scale(run_now(at), return_state=True)
-    return conclude_run(FlowResult(result_of(state)), str(state.name))
+    scaled = run_stage(scale, run_now(at))
+    return conclude_run(FlowResult(scaled.result), str(scaled.state.name))

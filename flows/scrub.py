@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from prefect import flow
-
-from flows.runs import completed, failed, inherits_parameters, name_run, owner
-from tasks.outcomes import result_of
+from flows.runs import completed, failed, flow, name_run, owner
 from tasks.scrub import scrub_lake, show_scrubbed
+from tasks.stages import run_stage
 from tiering.model.scrub import BUDGET_GIB, ScrubReport
 
 
-@inherits_parameters
 @flow(name="scrub", flow_run_name=name_run)
 def scrub(dataset: str | None = None, budget_gib: float = BUDGET_GIB, dry_run: bool = False) -> ScrubReport:
     """Check that every lake object exists, read those that were verified longest ago, and repair damage.
@@ -22,6 +19,6 @@ def scrub(dataset: str | None = None, budget_gib: float = BUDGET_GIB, dry_run: b
         budget_gib: read at most this many GiB.
         dry_run: list the damage, and record and repair nothing.
     """
-    report = result_of(scrub_lake(owner(), dataset, budget_gib, dry_run, return_state=True))
+    report = run_stage(scrub_lake, owner(), dataset, budget_gib, dry_run).result
     show_scrubbed(report)
     return failed(report, report.summary) if report.unrepaired else completed(report, report.summary)

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from prefect import flow, runtime
+from prefect import runtime
 from pydantic import AwareDatetime
 
-from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
+from flows.runs import conclude_run, flow, name_run, owner, run_now
 from tasks import report
 from tasks.sweep import sweep_copies
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
-@inherits_parameters
 @flow(name="sweep", flow_run_name=name_run)
 def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
     """Delete superseded copies whose undo window is over, and the leftovers of crashed runs.

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from prefect import flow
-
 import tasks.backup
 from flows.backup import mirror_catalogue
-from flows.runs import conclude_run, inherits_parameters, name_run, run_now
+from flows.runs import conclude_run, flow, name_run, run_now
+from tasks.stages import after, results_of, run_stage
 from tiering.model.backup import StoreName
 from tiering.model.results import BackupResult
 from tiering.model.text import plural
 
 
-@inherits_parameters
 @flow(name="test-restore", flow_run_name=name_run)
 def test_restore(store: StoreName, source: str | None = None) -> BackupResult:  # noqa: PT028 - a flow, not a test
     """Verify a store's newest backup of each kind by a test restore, unless it has passed one.
@@ -22,14 +20,15 @@ def test_restore(store: StoreName, source: str | None = None) -> BackupResult:  
         source: only those of this server: main, hot or warm. Default: each server of the store.
     """
     now = run_now(None)
-    sources = tasks.backup.list_sources(store, source)
+    listed = run_stage(tasks.backup.list_sources, store, source)
+    sources = listed.result
     proven = []
     problems: dict[str, str] = {}
     # One at a time, for the disk space. Each chooses its backup when it starts, which may be hours from now.
     for kind in tasks.backup.list_kinds(store):
-        states = [tasks.backup.test_restore_newest(server, store, kind, now, return_state=True) for server in sources]
-        problems = tasks.backup.report_failures(store, sources, states) | problems
-        proven += [entry for state in states if state.is_completed() and (entry := state.result())]
+        restored = [after(listed).attempt(tasks.backup.test_restore_newest, name, store, kind, now) for name in sources]
+        problems = tasks.backup.report_failures(store, sources, restored) | problems
+        proven += [entry for entry in results_of(restored) if entry]
     remarks = mirror_catalogue()
     if not proven and not problems:
         return conclude_run(BackupResult(tasks.backup.NOTHING_TO_TEST), "Skipped")

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from prefect import allow_failure, flow, get_run_logger, runtime, unmapped
+from prefect import get_run_logger, runtime
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 import tasks.warming
-from flows.runs import conclude_run, dated_name, inherits_parameters, run_now
-from tasks.outcomes import error_of, states_of
+from flows.runs import conclude_run, dated_name, flow, run_now
+from tasks.stages import Stage, after, attempt_stage, problems_of
 from tiering.model.results import FlowResult
 
 Market = Literal["CN", "HK", "US"]
@@ -29,7 +29,6 @@ def name_run() -> str:
     return dated_name(f"{parameters['mode']} {parameters.get('market') or 'all markets'}")
 
 
-@inherits_parameters
 @flow(name="warm-cache", flow_run_name=name_run, task_runner=RUNNER)
 def warm_cache(
     mode: Literal["pre-market", "refresh-active", "refresh-popular", "cache-summaries", "predicted"],
@@ -56,22 +55,21 @@ def warm_cache(
         return conclude_run(FlowResult("; ".join(closures)), "Skipped")
 
     # Predictions are optional: without them, keys are still ranked by heat, watchlists and positions.
-    prediction = tasks.warming.predict_keys(now, return_state=True)
-    if not prediction.is_completed():
-        log.warning("no predictions: %s", prediction.message)
-    predicted = prediction.result() if prediction.is_completed() else ()
-    after: list[Any] = [allow_failure(prediction)]
-    futures = tasks.warming.warm_market.map(markets, mode, now, unmapped(predicted), dry_run, wait_for=after)
+    predicted = attempt_stage(tasks.warming.predict_keys, now)
+    if predicted.problem:
+        log.warning("no predictions: %s", predicted.problem)
+    keys = () if predicted.problem else predicted.result
+    warmed: dict[str, Stage[Any]] = {
+        name: after(predicted).submit(tasks.warming.warm_market, name, mode, now, keys, dry_run) for name in markets
+    }
 
     summaries = []
-    problems = {}
-    for exchange, state in zip(markets, states_of(futures), strict=True):
-        if not state.is_completed():
-            problems[str(exchange)] = error_of(state)
-        if not isinstance(result := state.result(raise_on_failure=False), BaseException):
-            tasks.warming.show_warmed(result)
-            summaries.append(f"{exchange}: {result}")
-            log.info("%s: %s %s", exchange, result, " ".join(result.notes))
+    for exchange, stage in warmed.items():
+        if stage.exception is None:
+            tasks.warming.show_warmed(stage.result)
+            summaries.append(f"{exchange}: {stage.result}")
+            log.info("%s: %s %s", exchange, stage.result, " ".join(stage.result.notes))
+    problems = problems_of(warmed)
     summary = "; ".join([*summaries, *closures]) or "nothing was loaded"
     if dry_run:
         summary = f"dry run, nothing was loaded: {summary}"

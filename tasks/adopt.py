@@ -18,8 +18,10 @@ from tasks.options import EFFECT, PLAN
 from tasks.outcomes import failed_if
 from tasks.stores import open_task_stores
 from tasks.watchdog import watch_progress
+from tiering import lifecycle
 from tiering.model.text import plural
 from tiering.settings import load_settings
+from tiering.tradingagents import adoption
 
 if TYPE_CHECKING:
     from tiering.tradingagents.adoption import ComparisonResult, ConversionCounts, PlatformServer, Result
@@ -30,43 +32,36 @@ if TYPE_CHECKING:
 @watch_progress()
 def survey() -> list[ConversionCounts]:
     """Read the whole source database without writing anything."""
-    from tiering.tradingagents.adoption import survey_platform
-
     with _open_platform() as platform:
-        return survey_platform(platform, _ignore_progress)[1]
+        return adoption.survey_platform(platform, _ignore_progress)[1]
 
 
 @task(name="copy from platform", **EFFECT)
 def copy() -> Result:
     """Copy missing and changed documents. A retry resumes."""
-    from tiering.lifecycle import log_past_retention
-    from tiering.tradingagents.adoption import api
-
     with open_task_stores() as stores, _open_platform() as platform:
-        api.install_targets(stores)
-        results, counts = api.copy(stores, platform, _ignore_progress)
+        adoption.api.install_targets(stores)
+        results, counts = adoption.api.copy(stores, platform, _ignore_progress)
         names = {result.dataset for result in results}
-        log_past_retention(stores, (d for d in stores.policies.datasets if d.name in names), datetime.now(UTC))
+        lifecycle.log_past_retention(
+            stores, (d for d in stores.policies.datasets if d.name in names), datetime.now(UTC)
+        )
         return results, counts
 
 
 @task(name="follow platform", **EFFECT)
 def follow() -> FollowRound | str:
     """Copy what the platform has written since the last round, or return why a scheduled run has nothing to do."""
-    from tiering.tradingagents.adoption import api
-
     with open_task_stores() as stores, _open_platform() as platform:
-        return api.follow_if_possible(stores, platform, _ignore_progress)
+        return adoption.api.follow_if_possible(stores, platform, _ignore_progress)
 
 
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
     """Compare the platform's database with the datasets, in every tier. The task fails if they differ."""
-    from tiering.tradingagents.adoption import api, check_adoption
-
     with open_task_stores() as stores, _open_platform() as platform:
-        results, counts = api.verify(stores, platform, _ignore_progress)
-        findings = check_adoption(stores, platform, _ignore_progress)
+        results, counts = adoption.api.verify(stores, platform, _ignore_progress)
+        findings = adoption.check_adoption(stores, platform, _ignore_progress)
     problems = [
         f"{result.dataset}: {result.missing:,} missing, {result.different:,} different"
         for result in results
@@ -77,9 +72,7 @@ def verify() -> Result:
 
 
 def _open_platform() -> closing[PlatformServer]:
-    from tiering.tradingagents.adoption import platform_at
-
-    return closing(platform_at(load_settings().platform_url))
+    return closing(adoption.platform_at(load_settings().platform_url))
 
 
 def _ignore_progress(_count: int, _name: str) -> None:

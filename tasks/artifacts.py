@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -16,11 +15,8 @@ from prefect.artifacts import (
     update_progress_artifact,
 )
 
-from tiering.model.text import Link, format_time, log_record, markdown
+from tiering.model.text import Link, format_time, markdown
 from tiering.process.manual import resolve_citations
-
-# Escape log records too: the UI and the worker show them. Every flow imports this module.
-logging.setLogRecordFactory(log_record)
 
 ROWS_MAX = 500
 """The most rows in a table artifact. `tiering explain` and the ledger have all of them."""

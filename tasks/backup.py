@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast
 
-from prefect import State, get_run_logger, runtime, task
+from prefect import get_run_logger, runtime, task
 from prefect.events import emit_event
 from prefect.states import Completed
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import BOUNDED, EFFECT, ONCE, PLAN
 from tasks.outcomes import failed_if, is_scheduled, mark_skipped
+from tasks.stages import Stage
 from tasks.watchdog import watch_progress
+from tiering import backup as backups
+from tiering import monitor, recovery
 from tiering.config.prefect_api import FIRST_BACKUP_TAG
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.model.text import plural
+from tiering.policy.backups import KINDS
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -34,19 +37,15 @@ NOTHING_TO_TEST = "no new backup needs a test restore"
 UNCHANGED = "nothing has changed since the newest backup"
 
 
-def why_outdated(store: StoreName, kind: BackupKind) -> str:
-    """Return why a scheduled run takes no backup; "" if the policy has this backup, or a person started the run."""
-    from tiering.backup import api
-
-    return api.describe_unscheduled(store, kind) if is_scheduled() else ""
+def why_outdated(store: StoreName, kind: BackupKind) -> str | None:
+    """Return why a scheduled run takes no backup, unless the policy has this backup or a person started the run."""
+    return backups.api.describe_unscheduled(store, kind) if is_scheduled() else None
 
 
 @task(name="sources of backups", **PLAN)
 def list_sources(store: StoreName, source: str | None) -> list[str]:
     """Return the names of the servers to back up."""
-    from tiering.backup import choose_sources
-
-    return choose_sources(load_settings(), store, source)
+    return backups.choose_sources(load_settings(), store, source)
 
 
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
@@ -61,7 +60,6 @@ def take_backup(
     `if_changed` is set and nothing has changed. A run for the first backup uses the one that an archiver has taken.
     The message of a completed task has the backup's caveats.
     """
-    logging.getLogger("tiering").setLevel(logging.INFO)
     is_first = FIRST_BACKUP_TAG in runtime.flow_run.tags
     # Waiting for a dead machine's lease to expire avoids skipping a whole backup.
     steps = _open_steps(now, awaits_expiry=not is_first)
@@ -109,8 +107,6 @@ def test_restore(source: str, backup_id: str | None, now: datetime) -> Catalogue
 
 def list_kinds(store: StoreName) -> tuple[BackupKind, ...]:
     """Return a store's kinds of backup, the full ones first."""
-    from tiering.policy.backups import KINDS
-
     return KINDS[store]
 
 
@@ -123,16 +119,15 @@ def test_restore_newest(source: str, store: StoreName, kind: BackupKind, now: da
     return steps.catalogue.entry(backup.backup_id) if backup else mark_skipped(NOTHING_TO_TEST, None)
 
 
-def list_remarks(states: Iterable[State[Any]]) -> list[str]:
+def list_remarks(stages: Iterable[Stage[Any]]) -> list[str]:
     """List the caveats of the backups, and the reasons for which steps were skipped."""
-    return [str(state.message) for state in states if state.is_completed() and state.message not in (None, NO_BACKUP)]
+    messages = [stage.state.message for stage in stages if stage.problem is None]
+    return [message for message in messages if message is not None and message != NO_BACKUP]
 
 
 def _open_steps(scheduled_at: datetime, *, awaits_expiry: bool = False) -> BackupSteps:
-    from tiering.backup import BackupSteps, api
-
-    settings, catalogue = api.open_configured_catalogue()
-    return BackupSteps(settings, replace(catalogue, awaits_expiry=awaits_expiry), scheduled_at)
+    settings, catalogue = backups.api.open_configured_catalogue()
+    return backups.BackupSteps(settings, replace(catalogue, awaits_expiry=awaits_expiry), scheduled_at)
 
 
 def _log_skip_reason(reason: TieringError) -> str:
@@ -144,42 +139,34 @@ def _log_skip_reason(reason: TieringError) -> str:
 @watch_progress()
 def mirror_catalogue() -> int:
     """Copy the catalogue to PostgreSQL, and return the number of backups."""
-    from tiering.backup import api
-
-    return api.mirror_catalogue(*api.open_configured_catalogue())
+    return backups.api.mirror_catalogue(*backups.api.open_configured_catalogue())
 
 
 @task(name="retention of backups", **EFFECT)
 @watch_progress()
 def apply_retention(now: datetime, owner: str, dry_run: bool) -> list[RetentionResult]:
     """Expire the backups that the retention rules no longer keep. With `dry_run`, only report them."""
-    from tiering.backup import api
-
-    logging.getLogger("tiering").setLevel(logging.INFO)
-    return api.apply_retention(*api.open_configured_catalogue(), now, owner, apply=not dry_run)
+    return backups.api.apply_retention(*backups.api.open_configured_catalogue(), now, owner, apply=not dry_run)
 
 
 @task(name="check archives", **PLAN)
 @watch_progress()
 def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     """Check the WAL and oplog archives for gaps and lag. The task fails if there are any."""
-    from tiering.backup import api
-
-    gaps = api.check_configured_archives(now, late)
+    gaps = backups.api.check_configured_archives(now, late)
     return failed_if("; ".join(f"{gap.store}/{gap.source}: {gap.text}" for gap in gaps), gaps)
 
 
 @task(name="check monitor", **BOUNDED)
 def check_monitor_liveness() -> str:
     """Send a notification if the monitor has stopped, and fail with the problem as the result; else return ""."""
-    from tiering.monitor import wait_for_monitor
-    from tiering.recovery import Notice, send_notification
-
     settings = load_settings()
-    problem = wait_for_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
+    problem = monitor.wait_for_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
     if problem:
         hint = "`tiering status` shows what is running, and `tiering up` starts what is not."
-        send_notification(settings.notify_urls, Notice("MonitorSilent", f"{problem}. {hint}", is_good=False))
+        recovery.send_notification(
+            settings.notify_urls, recovery.Notice("MonitorSilent", f"{problem}. {hint}", is_good=False)
+        )
     return failed_if(problem, problem)
 
 
@@ -227,17 +214,17 @@ def show_retention(results: Sequence[RetentionResult], dry_run: bool) -> None:
     publish_table(rows, artifact_key("backup-retention"), text)
 
 
-def report_failures(store: StoreName, sources: Sequence[str], *steps: Iterable[State[Any]]) -> dict[str, str]:
+def report_failures(store: StoreName, sources: Sequence[str], *steps: Iterable[Stage[Any]]) -> dict[str, str]:
     """Emit an event for each source for which a step has failed, and return the errors by `store/source`.
 
-    Each of `steps` has one task state per source.
+    Each of `steps` has one stage per source.
     """
     problems = {}
-    for states in steps:
-        for source, state in zip(sources, states, strict=False):
-            if state.is_failed() or state.is_crashed():
-                problems[f"{store}/{source}"] = problem = str(state.result(raise_on_failure=False))
-                report_failure(store, source, problem)
+    for stages in steps:
+        for source, stage in zip(sources, stages, strict=False):
+            if stage.exception is not None:
+                problems[f"{store}/{source}"] = str(stage.exception)
+                report_failure(store, source, str(stage.exception))
     return problems
 
 

@@ -10,6 +10,8 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
+from tiering import lifecycle
+from tiering.lifecycle import integrity, maintenance, planning
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -19,24 +21,18 @@ if TYPE_CHECKING:
 @task(name="prepare compaction", task_run_name="prepare", **EFFECT)
 def prepare(dry_run: bool) -> None:
     """Create or migrate the ledger. A dry run only warns if the stores have diverged."""
-    from tiering.lifecycle import install_schemas
-    from tiering.lifecycle.integrity import warn_if_diverged
-
     with open_task_stores() as stores:
         if dry_run:
-            warn_if_diverged(stores)
+            integrity.warn_if_diverged(stores)
         else:
-            install_schemas(stores)
+            lifecycle.install_schemas(stores)
 
 
 @task(name="compact files", task_run_name="compact {dataset}", **EFFECT)
 def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[CompactionResult]:
     """Compact a dataset's small lake files, or list what would be compacted."""
-    from tiering.lifecycle import maintenance
-    from tiering.lifecycle.planning import require_dataset
-
     with open_task_stores() as stores:
-        return maintenance.compact_dataset(stores, require_dataset(stores, dataset), owner, dry_run=dry_run)
+        return maintenance.compact_dataset(stores, planning.require_dataset(stores, dataset), owner, dry_run=dry_run)
 
 
 def show_compacted(results: Sequence[CompactionResult], dry_run: bool) -> str:

@@ -12,25 +12,22 @@ from tasks.stores import open_task_stores
 from tasks.watchdog import watch_progress
 from tiering.model.text import plural
 from tiering.settings import load_settings
+from tiering.tradingagents import gateway
 
 
 @task(name="list trimmed collections", **PLAN)
 @watch_progress()
 def list_collections() -> list[str]:
     """List the collections for which an operator has started trimming."""
-    from tiering.tradingagents.gateway import api
-
-    return api.scheduled_collections(load_settings())
+    return gateway.api.scheduled_collections(load_settings())
 
 
 @task(name="trim", task_run_name="trim {collection}", **EFFECT)
 def trim(collection: str, now: datetime) -> str:
     """Trim one collection and describe the result."""
-    from tiering.tradingagents.gateway import api
-
     with open_task_stores() as stores:
-        results = api.trim(stores, load_settings(), [collection], now, lambda count, name: None, starts=False)
-    result = results[0] if results else api.TrimResult(collection)
+        results = gateway.api.trim(stores, load_settings(), [collection], now, lambda count, name: None, starts=False)
+    result = results[0] if results else gateway.api.TrimResult(collection)
     text = f"{collection}: {plural(result.trimmed, 'document')} trimmed, {result.postponed:,} postponed"
     if result.unprotected:
         text += f"; {result.unprotected:,} stay because {result.waits_for}"

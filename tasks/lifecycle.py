@@ -13,7 +13,8 @@ from tasks import report
 from tasks.options import EFFECT, PLAN
 from tasks.reconcile import reconcile_if_routine
 from tasks.stores import open_task_stores
-from tiering import context
+from tiering import context, deletion, lifecycle
+from tiering.lifecycle import integrity, space
 from tiering.lifecycle.plan import LateRows, MoveStep, StepFailed
 from tiering.lifecycle.plan import MoveGroup as MoveGroup
 from tiering.lifecycle.plan import group_of as group_of
@@ -36,18 +37,16 @@ def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, .
     settings = load_settings()
     policies = context.load_policies(settings.policies)
     datasets = context.choose_datasets(policies, data_class, dataset, has_mongo=bool(settings.hot_mongo_url))
-    # Copies: Prefect tracks results by identity, and would draw an edge to each task that takes one of the names.
-    return tuple(chosen.name.encode().decode() for chosen in datasets)
+    return tuple(chosen.name for chosen in datasets)
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
 def prepare_dataset(dataset: str, now: datetime, owner: str, forces_search: bool = False) -> None:
     """Create the dataset's supporting tables and finish what a crashed run left incomplete."""
-    from tiering import lifecycle
-    from tiering.lifecycle import install_schemas
-
     with open_task_stores() as stores:
-        install_schemas(stores)  # a command asks for `tiering install`, but nobody is there to answer a schedule
+        lifecycle.install_schemas(
+            stores
+        )  # a command asks for `tiering install`, but nobody is there to answer a schedule
         if warning := lifecycle.prepare_dataset(
             stores, dataset, now, owner, forces_search=forces_search, reconcile=reconcile_if_routine
         ):
@@ -59,23 +58,18 @@ def plan_moves(
     dataset: str, now: datetime, transitions: Sequence[Transition], late_rows: LateRows, warns: bool = False
 ) -> Plan:
     """Plan the moves that are due. Read-only. With `warns`, log a warning if the stores have diverged."""
-    from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle.integrity import warn_if_diverged
-
     with open_task_stores() as stores:
         if warns:
-            warn_if_diverged(stores)
-        definition = lifecycle.require_dataset(stores, dataset)
-        return lifecycle.plan_dataset(stores, definition, now, transitions, late_rows, is_routine=True)
+            integrity.warn_if_diverged(stores)
+        definition = lifecycle.api.require_dataset(stores, dataset)
+        return lifecycle.api.plan_dataset(stores, definition, now, transitions, late_rows, is_routine=True)
 
 
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
 def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveGroup]:
     """Record the plan's moves that fit into the budgets, and return them in groups for that many parallel `lanes`."""
-    from tiering.lifecycle import begin_groups
-
     with open_task_stores() as stores:
-        groups, warning = begin_groups(stores, plan, now, owner, lanes)
+        groups, warning = lifecycle.begin_groups(stores, plan, now, owner, lanes)
     if warning:
         get_run_logger().warning("%s", warning)
     return groups
@@ -84,10 +78,8 @@ def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveG
 @task(name="defer moves", task_run_name="defer moves of {plan.dataset}", **EFFECT)
 def defer_moves(plan: Plan) -> BudgetWait:
     """Leave moves that fit into no budget to a later run, and say why."""
-    from tiering.lifecycle.space import record_wait
-
     with open_task_stores() as stores:
-        wait = record_wait(stores, plan)
+        wait = space.record_wait(stores, plan)
     get_run_logger().warning("%s: %s", wait.dataset, wait.text)
     return wait
 
@@ -95,8 +87,6 @@ def defer_moves(plan: Plan) -> BudgetWait:
 @task(name="expire tenants", task_run_name="expire tenants of {dataset}", **EFFECT)
 def expire_tenants(dataset: str, now: datetime, moved_at: datetime, owner: str, dry_run: bool) -> TenantExpiry:
     """Delete the rows that are past their tenant's retention."""
-    from tiering import deletion
-
     with open_task_stores() as stores:
         expiry = deletion.expire_tenants(stores, dataset, now, moved_at, owner, dry_run=dry_run)
     for warning in expiry.warnings:
@@ -149,14 +139,14 @@ def _run_group_step(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
     Raises:
         StepFailed: the step failed for a unit. A retry repeats only the unfinished work.
     """
-    from tiering.lifecycle import UnitsFailed, run_step
-
     if not group.units:
         return Completed(name="Skipped", message="no unit is left for this step", data=group.after_step((), {}, {}))
     try:
         with open_task_stores() as stores:
-            outcome = run_step(stores, step, tuple(group.units), group.now, group.owner, report.show_quarantine)
-    except UnitsFailed as exc:
+            outcome = lifecycle.run_step(
+                stores, step, tuple(group.units), group.now, group.owner, report.show_quarantine
+            )
+    except lifecycle.UnitsFailed as exc:
         raise StepFailed(exc.message, _group_after(group, exc.outcome)) from exc
     except Exception as exc:  # it applies to every unit: a server is away, or the stores have diverged
         raise StepFailed(str(exc), group.after_step((), dict.fromkeys(group.units, exc), {})) from exc
@@ -177,10 +167,7 @@ def _group_after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
 @task(name="take receipts", task_run_name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> tuple[list[Receipt], SpaceUsage | None]:
     """Read the result or the progress of one dataset's moves, in the given order, and its disk space after them."""
-    from tiering import lifecycle
-    from tiering.lifecycle.space import read_usage
-
     with open_task_stores() as stores:
         receipts = lifecycle.take_receipts(stores, move_ids)
         dataset = stores.policies.dataset(receipts[0].unit.dataset) if receipts else None
-        return receipts, read_usage(stores, dataset) if dataset else None
+        return receipts, space.read_usage(stores, dataset) if dataset else None

@@ -1,26 +1,63 @@
-"""Log each TieringError once, and without a traceback: it already says what failed, on what, and what to do.
+"""The logs of Tiering's flows and tasks. They are set up by the first that runs, and other records stay as they are.
 
+The UI and the worker show these records, so their text is escaped.
+
+A TieringError is logged once, and without a traceback: it already says what failed, on what, and what to do.
 Prefect logs a task's error with its traceback, again with the task's final state, and again if it ends the flow.
 Other exceptions are defects, and keep their tracebacks.
 """
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
+from prefect.context import FlowRunContext, TaskRunContext
 from prefect.exceptions import FailedRun
 
 from tiering.errors import TieringError
+from tiering.launch import PROJECT
 from tiering.lifecycle.plan import StepFailed
+from tiering.model.text import escape_record
 
 REPEATS = ("Task run failed with", "exited with unexpected exception")
 """Parts of Prefect's lines that say no more than the line with the run's final state."""
 
 
-def shorten_errors() -> None:
-    """Filter the loggers of flow runs and task runs in this process. Idempotent."""
+def prepare_logging() -> None:
+    """Pass the library's INFO lines on to the run's log, escape our records, and shorten our errors. Idempotent."""
+    # Prefect attaches its handler to the extra loggers, but leaves their level at the root's WARNING.
+    logging.getLogger("tiering").setLevel(logging.INFO)
     for name in ("prefect.engine", "prefect.flow_runs", "prefect.task_runs"):
         logging.getLogger(name).addFilter(_shorten_record)
+    factory = logging.getLogRecordFactory()
+    if getattr(factory, "func", None) is not _create_record:
+        logging.setLogRecordFactory(functools.partial(_create_record, factory))
+
+
+def _create_record(factory: Callable[..., logging.LogRecord], /, *fields: Any, **more: Any) -> logging.LogRecord:
+    record = factory(*fields, **more)
+    return escape_record(record) if _is_own_record(record) else record
+
+
+def _is_own_record(record: logging.LogRecord) -> bool:
+    if str(record.name).partition(".")[0] == "tiering":
+        return True
+    if task_context := TaskRunContext.get():
+        return is_shipped(task_context.task.fn)
+    flow_context = FlowRunContext.get()
+    return flow_context is not None and flow_context.flow is not None and is_shipped(flow_context.flow.fn)
+
+
+def is_shipped(function: Callable[..., object]) -> bool:
+    """Return whether a function is one of Tiering's flows or tasks. A user's modules can have the same names."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    folders = (Path(PROJECT, "flows").resolve(), Path(PROJECT, "tasks").resolve())
+    return code is not None and Path(code.co_filename).resolve().parent in folders
 
 
 def is_self_explanatory(error: object) -> bool:

@@ -13,12 +13,8 @@ from prefect.cache_policies import NO_CACHE
 from prefect.client.schemas.objects import State, TaskRun
 from prefect.tasks import exponential_backoff
 
-from tasks.logs import shorten_errors
 from tiering.errors import LeaseHeld, TransientError
 from tiering.lifecycle.plan import StepFailed
-
-# Every process that runs a task imports this module.
-shorten_errors()
 
 
 def is_transient(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> bool:
@@ -55,6 +51,9 @@ ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
 
 A test restore or a drill that needs a second attempt has failed, and a repeated recovery needs a new approval.
 """
+
+OPENING: dict[str, Any] = ONCE | {"persist_result": False}
+"""For tasks that return an open operation. It has connections and keys, which no setting of Prefect may store."""
 
 BOUNDED: dict[str, Any] = ONCE | {"timeout_seconds": 300}
 """For tasks that send a few HTTP requests. Work that grows with the data relies on `tasks/watchdog.py` instead."""

@@ -7,11 +7,12 @@ flow, no data class means every class: `expire/news-data` would purge them all.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from prefect import Flow, get_client, runtime
 from prefect.context import FlowRunContext
 
+from tasks.logs import prepare_logging
 from tiering.config.prefect_api import read_mark
 from tiering.context import load_policies
 from tiering.policy.classes import ALL, deployment_name
@@ -22,21 +23,32 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def inherits_parameters(flow: Flow[P, R]) -> Flow[P, R]:
-    """Make a flow complete its parameters before Prefect validates them. Direct calls and subflows are not affected."""
-    validate = flow.validate_parameters
+class TieringFlow(Flow[P, R]):
+    """A flow that completes its parameters. Direct calls and subflows are not affected."""
 
-    def complete_and_validate(parameters: dict[str, object]) -> dict[str, object]:
-        return validate(_complete_run_parameters(flow, parameters))
+    def validate_parameters(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Complete the parameters first, since a null would fail the validation of `dry_run`. A run begins here."""
+        prepare_logging()
+        is_started_by_worker = FlowRunContext.get() is None and runtime.flow_run.id
+        if is_started_by_worker:
+            parameters = _complete_run_parameters(self, parameters)
+        return super().validate_parameters(parameters)
 
-    flow.validate_parameters = complete_and_validate  # type: ignore[method-assign]
-    return flow
+
+def run_scope(data_class: str | None, dataset: str | None) -> tuple[str | None, str | None]:
+    """Return the data class and the dataset that the current run covers: without either, those of its deployment.
+
+    Flows call this in their bodies, so that what a run deletes does not depend on how Prefect validates parameters.
+    """
+    context = FlowRunContext.get()
+    if data_class or dataset or context is None or context.flow is None or not runtime.deployment.id:
+        return data_class, dataset
+    parameters = _complete_run_parameters(context.flow, dict(context.parameters or {}))
+    return parameters.get("data_class"), parameters.get("dataset")
 
 
-def _complete_run_parameters(flow: Flow[P, R], parameters: dict[str, object]) -> dict[str, object]:
-    """Complete the parameters if a worker started this process for a run of this flow, and store them in the run."""
-    if FlowRunContext.get() is not None or not runtime.flow_run.id:
-        return parameters
+def _complete_run_parameters(flow: Flow[..., Any], parameters: dict[str, Any]) -> dict[str, Any]:
+    """Complete the parameters if the current run is that of a deployment of this flow, and store them in the run."""
     with get_client(sync_client=True) as client:
         run = client.read_flow_run(runtime.flow_run.id)
         if run.deployment_id is None or client.read_flow(run.flow_id).name != flow.name:

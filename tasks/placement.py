@@ -10,6 +10,8 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
+from tiering import lifecycle
+from tiering.lifecycle import planning
 from tiering.model.text import format_time
 
 if TYPE_CHECKING:
@@ -20,14 +22,11 @@ if TYPE_CHECKING:
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
 def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> AppliedPlacement:
     """Score heat, age and importance, and record the resulting pins unless this is a dry run."""
-    from tiering.lifecycle import install_dataset, install_schemas, planning
-    from tiering.lifecycle.planning import require_dataset
-
     with open_task_stores() as stores:
-        definition = require_dataset(stores, dataset)
+        definition = planning.require_dataset(stores, dataset)
         if not dry_run:
-            install_schemas(stores)
-            install_dataset(stores, definition)
+            lifecycle.install_schemas(stores)
+            lifecycle.install_dataset(stores, definition)
         return planning.place_dataset(stores, definition, now, owner, dry_run=dry_run)
 
 

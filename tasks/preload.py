@@ -11,6 +11,7 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
+from tiering import access
 
 if TYPE_CHECKING:
     from tiering.access import TrainingResult
@@ -19,17 +20,13 @@ if TYPE_CHECKING:
 @task(name="train preload", **EFFECT)
 def train(now: datetime, market: str) -> TrainingResult:
     """Train on the read log. The model is deployed only if it beats the baselines."""
-    from tiering.access import train_model
-
     with open_task_stores() as stores:
-        return train_model(stores, now, market=market)
+        return access.train_model(stores, now, market=market)
 
 
 @task(name="collect reads", **EFFECT)
 def collect_reads() -> int:
     """Store the reads that clients have logged since the last run."""
-    from tiering import access
-
     with open_task_stores() as stores:
         return access.collect_reads(stores)
 

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from prefect import State, Task, allow_failure, get_run_logger, runtime, task
 
-from tasks import lifecycle
-from tasks.lifecycle import check, commit, copy, group_of, seal, verify
+from tasks.lifecycle import check, choose_datasets, commit, copy, group_of, seal, take_receipts, verify
 from tasks.options import EFFECT, ONCE
 from tasks.run_steps import TaskSteps
 from tasks.stores import open_task_stores
-from tiering import errors
+from tiering import errors, lifecycle
 from tiering.context import load_policies, reuse_stores, select_families
+from tiering.ingest import files
 from tiering.lifecycle import MoveRun
 from tiering.lifecycle.plan import (
     FLOW_TRANSITIONS,
@@ -82,10 +82,8 @@ def load_file(
     Raises:
         SchemaMismatch: the file is invalid, and nothing was loaded. The error gives the lines.
     """
-    from tiering.ingest.files.api import load_user_file
-
     with open_task_stores() as stores:
-        return load_user_file(
+        return files.api.load_user_file(
             stores, Path(path), dataset, _now(None), constants or {}, columns or {}, zone, on_conflict
         )
 
@@ -101,15 +99,13 @@ def run_checkpoint(
     Raises:
         TieringError: a unit could not be checked. A failed checkpoint is a verdict, not an error.
     """
-    from tiering.lifecycle import api
-
     span = TimeRange(begin, end)
     now = _now(at)
     with reuse_stores():
         members = [member for member in _family_of(dataset) if member.name == dataset]
         _move_due_units(_task_steps("range-checkpoint", now, (seal, check)), members, [LEAVING_HOT], span)
         with open_task_stores() as stores:
-            return api.read_verdict(stores, api.require_dataset(stores, dataset), span, now)
+            return lifecycle.api.read_verdict(stores, lifecycle.api.require_dataset(stores, dataset), span, now)
 
 
 @task(name="move range", task_run_name="{transition} {dataset}", **ONCE)
@@ -149,7 +145,7 @@ def move_range(
         if wait.is_stalled:
             raise errors.TieringError("move", dataset, wait.text)
     # Read again, because another run may have finished a move that this one began.
-    return lifecycle.take_receipts(sorted(report.move_ids))[0] if report.move_ids else []
+    return take_receipts(sorted(report.move_ids))[0] if report.move_ids else []
 
 
 def _now(at: datetime | None) -> datetime:
@@ -158,7 +154,7 @@ def _now(at: datetime | None) -> datetime:
 
 
 def _family_of(dataset: str) -> list[Dataset]:
-    return select_families(load_policies(load_settings().policies), lifecycle.choose_datasets(None, dataset))
+    return select_families(load_policies(load_settings().policies), choose_datasets(None, dataset))
 
 
 def _task_steps(name: str, now: datetime, move_steps: Sequence[Task[..., Any]]) -> TaskSteps:

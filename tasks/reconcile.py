@@ -11,6 +11,7 @@ from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.outcomes import failed_if
 from tasks.watchdog import watch_progress
+from tiering import erasure, recovery
 from tiering.context import open_current_stores
 from tiering.model.reconcile import Reconciled
 
@@ -25,12 +26,11 @@ def reconcile_stores(now: datetime, owner: str, dry_run: bool, accept_loss: bool
 
     The task fails if rows are lost.
     """
-    from tiering.erasure.api import reapply_erasures
-    from tiering.recovery import run_reconciliation
-
     with open_current_stores() as stores:
-        result = run_reconciliation(stores, now, owner, reapply_erasures, dry_run=dry_run, accept_loss=accept_loss)
-    return failed_if(result.summary if result.losses else "", result)
+        result = recovery.run_reconciliation(
+            stores, now, owner, erasure.api.reapply_erasures, dry_run=dry_run, accept_loss=accept_loss
+        )
+    return failed_if(result.summary if result.losses else None, result)
 
 
 @task(name="reconcile after failover", **EFFECT)
@@ -42,11 +42,8 @@ def reconcile_unattended(now: datetime, owner: str) -> Reconciled | None:
 
 
 def reconcile_if_routine(stores: Stores, now: datetime, owner: str) -> Reconciled | None:
-    """Reconcile after a harmless failover. Only a run that needs them pays for the imports."""
-    from tiering.erasure.api import reapply_erasures
-    from tiering.recovery import reconcile_after_failover
-
-    return reconcile_after_failover(stores, now, owner, reapply_erasures)
+    """Reconcile after a harmless failover."""
+    return recovery.reconcile_after_failover(stores, now, owner, erasure.api.reapply_erasures)
 
 
 def show_reconciled(result: Reconciled) -> None:

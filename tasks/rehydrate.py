@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from prefect import task
+from prefect import get_run_logger, task
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
+from tiering.lifecycle import maintenance, planning
 from tiering.model.text import plural
 from tiering.policy.spans import add_span, parse_span
 
@@ -27,22 +28,18 @@ def expiry_of_copies(now: datetime, keep_for: str) -> datetime:
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **EFFECT)
 def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
     """Plan what to do for each unit in the range, and prepare the warm table."""
-    from tiering.lifecycle.maintenance import prepare_rehydration
-    from tiering.lifecycle.planning import require_dataset
-
     with open_task_stores() as stores:
-        return prepare_rehydration(stores, require_dataset(stores, dataset), begin, end)
+        return maintenance.prepare_rehydration(stores, planning.require_dataset(stores, dataset), begin, end)
 
 
-@task(name="rehydrate unit", task_run_name="rehydrate {subject}", **EFFECT)
-def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, until: datetime, owner: str) -> RehydrationResult:
+@task(name="rehydrate unit", task_run_name="rehydrate {request.unit.name}", **EFFECT)
+def rehydrate_unit(request: RequestedUnit, now: datetime, until: datetime, owner: str) -> RehydrationResult:
     """Create or extend one unit's read copy, or request the restore of its archived object."""
-    from tiering.lifecycle import maintenance
-    from tiering.lifecycle.planning import require_dataset
-
     with open_task_stores() as stores:
-        dataset = require_dataset(stores, unit.unit.dataset)
-        return maintenance.rehydrate_unit(stores, dataset, unit, now, until, owner)
+        dataset = planning.require_dataset(stores, request.unit.dataset)
+        result = maintenance.rehydrate_unit(stores, dataset, request, now, until, owner)
+    get_run_logger().info("%s: %s %s", request.unit, result.state, result.text)
+    return result
 
 
 def show_rehydrated(dataset: str, units: Sequence[RehydrationResult]) -> None:

@@ -2,39 +2,38 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from datetime import UTC, datetime
 
 from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
-from tasks.options import ONCE
-from tasks.stages import held_resource, hold_resource
+from tasks.options import ONCE, OPENING
 from tasks.watchdog import watch_progress
+from tiering import repair
+from tiering.context import load_policies
 from tiering.model.plain import plain
 from tiering.model.repair import RepairReport, RepairRequest
+from tiering.settings import load_settings
 
 
-@task(name="compare with a side copy", task_run_name="compare with a side copy", **ONCE)
+@task(name="compare with a side copy", task_run_name="compare with a side copy", **OPENING)
 @watch_progress()
-def compare_rows(request: RepairRequest) -> RepairReport:
-    """Restore a side copy, which stays until the flow's `resource_scope` ends, and compare it with production."""
-    from tiering.context import load_policies
-    from tiering.repair.api import open_repair
-    from tiering.settings import load_settings
+def compare_rows(resources: ExitStack, request: RepairRequest) -> tuple[repair.api.Repair, RepairReport]:
+    """Restore a side copy, which stays until `resources` is closed, and compare it with production."""
     from tiering.stores.opening import open_stores
 
     settings = load_settings()
-    stores = hold_resource(open_stores(settings, load_policies(settings.policies)))
-    return hold_resource(open_repair(stores, request, datetime.now(UTC))).report()
+    stores = resources.enter_context(open_stores(settings, load_policies(settings.policies)))
+    side_copy = resources.enter_context(repair.api.open_repair(stores, request, datetime.now(UTC)))
+    return side_copy, side_copy.report()
 
 
 @task(name="put rows back", task_run_name="put rows back", **ONCE)
 @watch_progress()
-def put_rows_back(actor: str) -> RepairReport:
+def put_rows_back(side_copy: repair.api.Repair, actor: str) -> RepairReport:
     """Write the approved rows."""
-    from tiering.repair.api import Repair
-
-    return held_resource(Repair).apply(datetime.now(UTC), actor)
+    return side_copy.apply(datetime.now(UTC), actor)
 
 
 def show_repair(report: RepairReport) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from tasks.artifacts import ROWS_MAX, artifact_key, format_time_cell, publish_page, publish_table
+from tiering.lifecycle import integrity
 from tiering.model import Plan, Receipt, Stay
 from tiering.model.space import SpaceUsage
 from tiering.model.text import Link, markdown, one_line, plural
@@ -65,13 +66,11 @@ def show_receipts(
     space: SpaceUsage | None = None,
 ) -> None:
     """Publish each unit's result, problems first, and the time spent in each step."""
-    from tiering.lifecycle.integrity import data_docs_url, result_page
-
-    index = data_docs_url(load_settings())
+    index = integrity.data_docs_url(load_settings())
     has_links = index and any(receipt.has_validation for receipt in receipts)
 
     def result_of(receipt: Receipt) -> Link | str:
-        page = result_page(receipt.unit.name, receipt.transition)
+        page = integrity.result_page(receipt.unit.name, receipt.transition)
         return Link("Data Docs", f"{index}{page}") if receipt.has_validation else ""
 
     rows: list[dict[str, Any]] = [
@@ -101,17 +100,15 @@ def show_receipts(
 
 def show_quarantine(report: CheckpointReport) -> None:
     """Publish why a unit failed its checkpoint, with a link to its result. A report on personal data has no samples."""
-    from tiering.lifecycle.integrity import NO_DATA_DOCS_LINK, data_docs_url, result_page
-
     unit = "/".join(report.subject.split("/")[:2])  # as commands read it, without the generation
-    url = data_docs_url(load_settings(), result_page(unit))
+    url = integrity.data_docs_url(load_settings(), integrity.result_page(unit))
     hint = f"`tiering results show {unit}` prints the validation result with its sample rows."
     lines = [
         f"# {markdown(report.subject)} is in quarantine",
         "",
         f"Checkpoint at {report.stage}, nothing was moved.",
         "",
-        f"{Link('Open the result in Data Docs', url)}. {hint}" if url else f"{hint} {NO_DATA_DOCS_LINK}",
+        f"{Link('Open the result in Data Docs', url)}. {hint}" if url else f"{hint} {integrity.NO_DATA_DOCS_LINK}",
         "",
     ]
     for failure in report.failures:

@@ -12,6 +12,8 @@ from prefect.events import emit_event
 from tasks.artifacts import artifact_key, format_time_cell, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
+from tiering import lifecycle
+from tiering.lifecycle import lake, planning
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -34,24 +36,18 @@ def request_restores(
     speed: str,
 ) -> list[ObjectRecord]:
     """Request the restore of the Deep Archive objects of a dataset, a range or a prefix."""
-    from tiering.lifecycle import lake
-    from tiering.lifecycle.lake import find_objects, require_selection
-    from tiering.lifecycle.planning import require_dataset
-
-    require_selection(dataset, prefix)
+    lake.require_selection(dataset, prefix)
     with open_task_stores() as stores:
-        definition = require_dataset(stores, dataset) if dataset else None
-        objects = find_objects(stores, dataset=definition, begin=begin, end=end, prefix=prefix)
+        definition = planning.require_dataset(stores, dataset) if dataset else None
+        objects = lake.find_objects(stores, dataset=definition, begin=begin, end=end, prefix=prefix)
         return lake.request_restores(stores, objects, now, owner, days=days, speed=speed)
 
 
 @task(name="poll restores", **EFFECT)
 def poll_restores(now: datetime, owner: str) -> list[RestoreChange]:
     """Poll each restore in progress once."""
-    from tiering.lifecycle import install_schemas, lake
-
     with open_task_stores() as stores:
-        install_schemas(stores)
+        lifecycle.install_schemas(stores)
         return lake.poll_restores(stores, now, owner)
 
 

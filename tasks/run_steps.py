@@ -10,11 +10,12 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
-from prefect import State, get_run_logger
+from prefect import get_run_logger
 
 from tasks import artifacts, lifecycle, report
 from tasks.backlog import can_hand_over, continue_backlog
 from tasks.logs import is_self_explanatory
+from tasks.stages import Stage, after
 from tiering.context import load_policies, reuse_stores, select_families
 from tiering.lifecycle import MoveRun
 from tiering.lifecycle.plan import FLOW_TRANSITIONS, LateRows, MoveGroup
@@ -38,6 +39,7 @@ class TaskSteps:
         lanes: returns how many groups `move_groups` runs in parallel.
         wait_seconds: how long the run waited for a worker.
         forces_search: find every due row of a table without a B-tree on its time, even if that takes a scan.
+        upstream: the stages that precede each dataset's first task in the graph.
     """
 
     name: str
@@ -49,20 +51,27 @@ class TaskSteps:
     dry_run: bool = False
     wait_seconds: float = 0.0
     forces_search: bool = False
-    _prepared: dict[str, list[State[Any]]] = field(default_factory=dict)
-    _begun: dict[str, list[State[Any]]] = field(default_factory=dict)
+    upstream: Sequence[Stage[Any]] = ()
+    _prepared: dict[str, list[Stage[Any]]] = field(default_factory=dict)
+    _planned: dict[str, list[Stage[Any]]] = field(default_factory=dict)
+    _begun: dict[str, list[Stage[Any]]] = field(default_factory=dict)
     _seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
 
     def prepare(self, dataset: str) -> None:
-        """Prepare a dataset. Its plans get an edge from this task."""
-        state = lifecycle.prepare_dataset(dataset, self.now, self.owner, self.forces_search, return_state=True)
-        state.result()  # raises its error
-        self._prepared[dataset] = [state]
+        """Prepare a dataset."""
+        prepared = after(*self.upstream).run(
+            lifecycle.prepare_dataset, dataset, self.now, self.owner, self.forces_search
+        )
+        self._prepared[dataset] = [prepared]
 
     def plan(self, dataset: str, transitions: Sequence[Transition], late_rows: LateRows) -> Plan:
         """Plan a dataset, and publish why units stay. A dry run also publishes the moves."""
-        upstream = self._prepared.get(dataset, [])
-        plan = lifecycle.plan_moves(dataset, self.now, transitions, late_rows, warns=self.dry_run, wait_for=upstream)
+        prepared = self._prepared.get(dataset, self.upstream)
+        planned = after(*prepared).run(
+            lifecycle.plan_moves, dataset, self.now, transitions, late_rows, warns=self.dry_run
+        )
+        self._planned[dataset] = [planned]
+        plan = planned.result
         get_run_logger().info("%s: %d due, %d stay", dataset, len(plan.moves), len(plan.stays))
         if self.dry_run:
             report.show_plan(self.name, plan)
@@ -71,12 +80,12 @@ class TaskSteps:
         return plan
 
     def begin(self, plan: Plan) -> list[MoveGroup]:
-        """Begin the next wave. The receipts get an edge from this task."""
+        """Begin the next wave."""
+        planned = self._planned.get(plan.dataset, [])
         with self._measure("recording the plan"):
-            state = lifecycle.begin_moves(plan, self.moved_at(), self.owner, self.lanes(), return_state=True)
-        groups = state.result()
-        self._begun[plan.dataset] = [state]
-        return groups
+            begun = after(*planned).run(lifecycle.begin_moves, plan, self.moved_at(), self.owner, self.lanes())
+        self._begun[plan.dataset] = [begun]
+        return begun.result
 
     def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
         """Move the groups."""
@@ -93,7 +102,7 @@ class TaskSteps:
 
     def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:
         """Read the receipts, and publish them with the time that the plan took."""
-        receipts, space = lifecycle.take_receipts(move_ids, wait_for=self._begun.pop(dataset, []))
+        receipts, space = after(*self._begun.pop(dataset, [])).run(lifecycle.take_receipts, move_ids).result
         seconds = {
             "waiting for a worker": self.wait_seconds,
             **self._seconds,

@@ -9,6 +9,7 @@ from prefect import task
 from tasks.options import EFFECT
 from tasks.outcomes import mark_skipped
 from tasks.watchdog import watch_progress
+from tiering import scaling
 from tiering.model.scaling import Scaled
 from tiering.model.text import plural
 from tiering.settings import load_settings
@@ -29,9 +30,7 @@ def scale_postgresql(now: datetime) -> str:
 
 
 def _autoscale(scaled: Scaled, now: datetime, section: str, noun: str) -> str:
-    from tiering.scaling.api import autoscale_if_enabled
-
-    status = autoscale_if_enabled(load_settings(), scaled, now)
+    status = scaling.api.autoscale_if_enabled(load_settings(), scaled, now)
     if status is None:
         reason = f"the policy file has no auto_scaling.{section}: autoscaling is off"
         return mark_skipped(reason, reason)

@@ -8,17 +8,16 @@ from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.outcomes import failed_if
 from tasks.stores import open_task_stores
+from tiering import recovery
 from tiering.model.scrub import ScrubReport
 
 
 @task(name="scrub lake", **EFFECT)
 def scrub_lake(owner: str, dataset: str | None, budget_gib: float, dry_run: bool) -> ScrubReport:
     """Check the lake's objects and repair them. The task fails if damage remains."""
-    from tiering.recovery import run_scrub
-
     with open_task_stores() as stores:
-        report = run_scrub(stores, owner, dataset=dataset, budget_gib=budget_gib, dry_run=dry_run)
-    return failed_if(report.summary if report.unrepaired else "", report)
+        report = recovery.run_scrub(stores, owner, dataset=dataset, budget_gib=budget_gib, dry_run=dry_run)
+    return failed_if(report.summary if report.unrepaired else None, report)
 
 
 def show_scrubbed(report: ScrubReport) -> None:

@@ -1,72 +1,137 @@
-"""Run the stages of one operation, such as a drill, as separate tasks.
+"""Run the stages of an operation as tasks. This is where flows handle task states, and draw their graphs.
 
-Such tasks pass only small frozen values. The operation itself, with its scratch servers, connections or lease, stays
-open in the flow's `resource_scope` block, so these flows run their tasks in threads.
+    planned = run_stage(plan_recovery, target)
+    restored = after(planned).run(recover_source, recovery, source)
+
+A task ends in one of three ways. It completes. Or it finds a problem (`failed_if`): it is red in the graph, but has a
+result, and the flow goes on. Or it raises an exception, which ends the flow unless the task was only attempted.
+
+The stages of a drill, a recovery, a repair and a failover share an open operation, with its scratch servers or its
+lease. The first stage opens it in the flow's `ExitStack`, and the others take it as an argument. Such flows therefore
+run their tasks in threads.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from contextvars import ContextVar
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Generic, ParamSpec, TypeVar, cast
 
-from prefect import State, allow_failure
+from prefect import State, Task, allow_failure
 from prefect.futures import PrefectFuture
+from prefect.utilities.annotations import quote
 
-from tasks.outcomes import result_of, states_of
+from tiering.errors import TieringError
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
-_resources: ContextVar[tuple[ExitStack, list[object]]] = ContextVar("resources of the flow run")
+
+@dataclass(frozen=True)
+class Stage(Generic[T]):
+    """A task run. Each property waits until it has ended."""
+
+    task_run: State[T] | PrefectFuture[T]
+    upstream: tuple[Stage[Any], ...] = ()
+    """Kept alive, because Prefect would draw an edge to a value that reuses the address of an earlier result."""
+
+    @property
+    def state(self) -> State[T]:
+        """The final state."""
+        if isinstance(self.task_run, State):
+            return self.task_run
+        self.task_run.wait()
+        return self.task_run.state
+
+    @property
+    def exception(self) -> BaseException | None:
+        """The exception that the task has raised, if any."""
+        if not self.state.is_final():  # it has not started, because an upstream task failed
+            return None
+        outcome = self.state.result(raise_on_failure=False)
+        return outcome if isinstance(outcome, BaseException) else None
+
+    @property
+    def result(self) -> T:
+        """The result, also of a task that has found a problem. Raises the task's exception."""
+        join_stages(self)
+        return cast(T, self.state.result(raise_on_failure=False))
+
+    @property
+    def problem(self) -> str | None:
+        """Why the task did not complete, or None if it did. A TieringError is given without Prefect's preamble."""
+        if self.state.is_completed():
+            return None
+        return str(self.exception if isinstance(self.exception, TieringError) else self.state.message)
 
 
-@contextmanager
-def resource_scope() -> Iterator[None]:
-    """Close the resources from `hold_resource` when the block ends, also after a failure or a cancellation."""
-    # Prefect attaches its handler to the extra loggers, but leaves their level at the root's WARNING.
-    logging.getLogger("tiering").setLevel(logging.INFO)
-    with ExitStack() as stack:
-        token = _resources.set((stack, []))
-        try:
-            yield
-        finally:
-            _resources.reset(token)
+@dataclass(frozen=True)
+class NextStage:
+    """Starts tasks that have an edge from each upstream stage, and no other."""
+
+    upstream: tuple[Stage[Any], ...]
+
+    def run(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+        """Run a task in the flow's thread, and raise its exception."""
+        stage = self.attempt(task, *args, **kwargs)
+        join_stages(stage)
+        return stage
+
+    def attempt(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+        """Run a task in the flow's thread, and leave its exception to `Stage.problem`."""
+        return self._start(partial(task, return_state=True), args, kwargs)
+
+    def submit(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+        """Start a task in the flow's task runner. `join_stages` waits for it."""
+        return self._start(task.submit, args, kwargs)
+
+    def _start(self, start: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Stage[Any]:
+        # Prefect draws an edge for every input that is a part of an earlier result, even for `()`. So the arguments are
+        # quoted, and the results are left out of the states.
+        wait_for = [allow_failure(_without_result(stage.task_run)) for stage in self.upstream]
+        quoted_kwargs = {name: quote(value) for name, value in kwargs.items()}
+        return Stage(start(*map(quote, args), **quoted_kwargs, wait_for=wait_for), self.upstream)
 
 
-def hold_resource(manager: AbstractContextManager[T]) -> T:
-    """Open a resource until the flow's `resource_scope` block ends. Call such a task directly, without `submit`."""
-    stack, open_resources = _resources.get()
-    open_resources.append(resource := stack.enter_context(manager))
-    return resource
+def _without_result(task_run: State[T] | PrefectFuture[T]) -> object:
+    return task_run.model_copy(update={"data": True}) if isinstance(task_run, State) else task_run
 
 
-def held_resource(kind: type[T]) -> T:
-    """Return the resource of a class that an earlier task has opened with `hold_resource`."""
-    return next(resource for resource in _resources.get()[1] if isinstance(resource, kind))
+def after(*upstream: Stage[Any]) -> NextStage:
+    """Place the next task after these stages. It also runs if they have found problems."""
+    return NextStage(upstream)
 
 
-def after_stages(*stages: PrefectFuture[T] | State[T]) -> list[object]:
-    """Return the `wait_for` of a task that runs after these, also if they have failed.
-
-    Prefect draws an edge for every input that has the `id()` of a part of an earlier result, even for `()` or a reused
-    address. So results are left out of the states, and kept alive until the end of the `resource_scope` block.
-    For the same reason, flows `quote` the arguments that they take from a result.
-    """
-    if scope := _resources.get(None):
-        scope[1].extend(stages)
-    states = [stage.model_copy(update={"data": True}) if isinstance(stage, State) else stage for stage in stages]
-    return [allow_failure(stage) for stage in states]
+def run_stage(task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+    """Run a task that follows no other, and raise its exception."""
+    return after().run(task, *args, **kwargs)
 
 
-def reraise_task_error(state: State[T]) -> State[T]:
-    """Return the state of a task, which may have found a problem. If the task raised an exception, raise it."""
-    result_of(state)
-    return state
+def attempt_stage(task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+    """Run a task that follows no other, and leave its exception to `Stage.problem`."""
+    return after().attempt(task, *args, **kwargs)
 
 
-def results_of(futures: Iterable[PrefectFuture[T]]) -> list[T]:
-    """Wait for all submitted tasks, and return their results as `result_of` does."""
-    # All tasks end before an error is raised, or `resource_scope` would close resources that some still use.
-    return [result_of(state) for state in list(states_of(futures))]
+def join_stages(*stages: Stage[Any]) -> None:
+    """Wait for the stages, and raise the first exception."""
+    # All must end first, or the flow would close an operation that some still use.
+    exceptions = [stage.exception for stage in stages]
+    for exception in exceptions:
+        if exception is not None:
+            raise exception
+
+
+def stages_of(task_runs: Iterable[State[T] | PrefectFuture[T]]) -> list[Stage[T]]:
+    """Return the stages of tasks that were chained by their arguments, as with `map`."""
+    return [Stage(task_run) for task_run in task_runs]
+
+
+def results_of(stages: Iterable[Stage[T]]) -> list[T]:
+    """Wait for the stages, and return the results of those that have completed."""
+    return [stage.result for stage in stages if stage.problem is None]
+
+
+def problems_of(stages: Mapping[str, Stage[Any]]) -> dict[str, str]:
+    """Wait for the stage of each subject, and return the problems by subject."""
+    return {subject: stage.problem for subject, stage in stages.items() if stage.problem is not None}

@@ -9,6 +9,7 @@ from prefect import task
 
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
+from tiering import lifecycle
 
 if TYPE_CHECKING:
     from tiering.lifecycle import SweepResult
@@ -17,7 +18,5 @@ if TYPE_CHECKING:
 @task(name="sweep copies", **EFFECT)
 def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[SweepResult]:
     """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
-    from tiering.lifecycle import run_sweep
-
     with open_task_stores() as stores:
-        return run_sweep(stores, now, owner, dry_run=dry_run)
+        return lifecycle.run_sweep(stores, now, owner, dry_run=dry_run)

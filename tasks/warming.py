@@ -14,6 +14,8 @@ from tasks.options import EFFECT, PLAN
 from tasks.outcomes import failed_if
 from tasks.stores import open_task_stores
 from tasks.watchdog import watch_progress
+from tiering import access
+from tiering.access import plan as access_plan
 from tiering.context import load_policies
 from tiering.model.text import plural
 from tiering.settings import load_settings
@@ -24,18 +26,14 @@ if TYPE_CHECKING:
 
 def market_closed_reason(market: str, now: datetime) -> str:
     """Return why a market needs no warming today; empty on a trading day."""
-    from tiering.access.plan import closed_reason, sessions_for
-
-    return closed_reason(market, sessions_for(market, now), now)
+    return access_plan.closed_reason(market, access_plan.sessions_for(market, now), now)
 
 
 @task(name="predict keys", **PLAN)
 def predict_keys(now: datetime) -> tuple[KeyPrediction, ...]:
     """Predict the next reads with the deployed model; empty if there is none."""
-    from tiering.access import predict_reads
-
     with open_task_stores() as stores:
-        return predict_reads(stores, now)
+        return access.predict_reads(stores, now)
 
 
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)
@@ -44,16 +42,13 @@ def warm_market(
     market: str, mode: str, now: datetime, predicted: Sequence[KeyPrediction], dry_run: bool
 ) -> WarmingResult:
     """Load the keys that are worth their memory, and fail if one cannot be. A retry loads only those still missing."""
-    from tiering import access
-    from tiering.access.plan import Mode
-
     settings = load_settings()
     advance = start_progress(artifact_key("warm-cache", mode, market, "progress"), f"{mode} {market}")
     policies = load_policies(settings.policies)
     result = access.warm_market(
-        settings, policies, market, Mode(mode), now, predicted=predicted, dry_run=dry_run, advance=advance
+        settings, policies, market, access_plan.Mode(mode), now, predicted=predicted, dry_run=dry_run, advance=advance
     )
-    problem = f"{plural(len(result.failed), 'key')}, the first {result.failed[0].left_out}" if result.failed else ""
+    problem = f"{plural(len(result.failed), 'key')}, the first {result.failed[0].left_out}" if result.failed else None
     return failed_if(problem, result)
 
 

@@ -15,7 +15,6 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import Context, copy_context
-from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import UUID
 
@@ -24,8 +23,9 @@ from prefect.context import FlowRunContext, TaskRunContext
 from prefect.logging.handlers import APILogWorker
 from prefect.states import Failed
 
+from tasks.logs import is_shipped, prepare_logging
+from tiering import embedded, monitor
 from tiering.errors import NoProgress
-from tiering.launch import PROJECT
 from tiering.settings import load_watchdog_settings
 from tiering.stores import activity
 
@@ -48,6 +48,7 @@ def watch_progress() -> Iterator[None]:
     if context is None or activity.current_activity.get() is not None:
         yield
         return
+    prepare_logging()  # on a Dask worker and in a user's flow, no flow of ours has done it
     run = context.task_run
     # `lru_cache` alone would let concurrent tasks each create a watchdog for the same run.
     with _creating:
@@ -59,12 +60,10 @@ def watch_progress() -> Iterator[None]:
 @functools.lru_cache(maxsize=256)
 def _watchdog_of(run_id: UUID, attempt: int) -> ProgressWatchdog | None:
     """Return the watchdog of one attempt of a run in this process, or None if the setting disables it."""
-    from tiering.monitor import ProgressWatchdog
-
     if not (seconds := load_watchdog_settings().no_progress_seconds):
         return None
     give_up = functools.partial(_exit_in_context, copy_context()) if _has_own_process() else _keep_waiting
-    return ProgressWatchdog(runtime.flow_run.flow_name or runtime.task_run.task_name, seconds, give_up)
+    return monitor.ProgressWatchdog(runtime.flow_run.flow_name or runtime.task_run.task_name, seconds, give_up)
 
 
 def _has_own_process() -> bool:
@@ -73,8 +72,7 @@ def _has_own_process() -> bool:
     if context is None or context.flow is None or context.flow_run is None:
         return False
     started_for = Context().run(lambda: runtime.flow_run.id)  # outside any run, Prefect reads the worker's variable
-    is_shipped_flow = Path(context.flow.fn.__code__.co_filename).resolve().parent == Path(PROJECT, "flows").resolve()
-    return is_shipped_flow and started_for == str(context.flow_run.id)
+    return is_shipped(context.flow.fn) and started_for == str(context.flow_run.id)
 
 
 def _keep_waiting(error: NoProgress, _: Mapping[str, str]) -> None:
@@ -87,8 +85,6 @@ def _exit_in_context(context: Context, error: NoProgress, task_runs: Mapping[str
 
 def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
     """Fail the run and exit. The stores treat that like any killed run."""
-    from tiering.embedded import find_descendants, send_signal
-
     state = functools.partial(Failed, message=f"NoProgress: {error}")
     try:
         log.error("%s The task cannot be interrupted, so its process exits.", error)
@@ -100,8 +96,8 @@ def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
     finally:
         # Child processes are killed last, or a test restore could blame its backup for the scratch server's death.
         try:
-            for process in find_descendants(os.getpid()):
-                send_signal(process, signal.SIGKILL)
+            for process in embedded.find_descendants(os.getpid()):
+                embedded.send_signal(process, signal.SIGKILL)
         finally:
             # `sys.exit` would end only the watchdog's thread.
             os._exit(1)

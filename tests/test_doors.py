@@ -32,6 +32,8 @@ def list_exports():
     """Yield the folder and the name of every export."""
     for stub in sorted((ROOT / "tiering").rglob("__init__.pyi")):
         for statement in ast.parse(stub.read_text()).body:
+            if statement.module is None:  # `from . import api` makes the other door lazy too
+                continue
             for alias in statement.names:
                 yield stub.parent, alias.name
 

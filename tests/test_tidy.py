@@ -151,6 +151,8 @@ EXCEPTIONS = {
     ("swallows", "deployments/runtime/forks.py", "fork"): "logged; the fork ends with exit code 1",
     ("swallows", "deployments/runtime/services.py", "_run_once"): "written to the service's log; it is started again",
     ("thin", "tasks/run_steps.py", ""): "it implements the library's `RunSteps` with tasks",
+    ("thin", "tasks/stages.py", ""): "it wraps Prefect's states and futures, which the library cannot import",
+    ("thin", "tasks/parameters.py", ""): "it extends Prefect's `Flow`",
     ("thin", "tasks/runner.py", ""): "Prefect takes a task runner as an instance of its own class",
     ("swallows", "tiering/lifecycle/runs/run.py", "run"): "the run fails at its end, naming each dataset",
     ("swallows", "deployments/demo/story.py", "play"): "prints the traceback and ends with exit code 1",

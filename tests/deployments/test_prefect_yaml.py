@@ -21,6 +21,7 @@ from prefect.events.schemas.automations import AutomationCore
 from prefect.server.schemas.schedules import CronSchedule
 from pydantic import BaseModel
 
+from tasks.parameters import TieringFlow
 from tests.deployments.shipped import DEPLOYMENTS, DOCUMENT, PROJECT, flow_of
 from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.warming import HOURS, Mode
@@ -88,7 +89,7 @@ def test_a_flow_explains_itself_in_the_ui(entrypoint: str) -> None:
     flow = flow_of({"entrypoint": entrypoint})
     assert [name for name, field in flow.parameters.properties.items() if not field.get("description")] == []
     assert flow.flow_run_name, "its runs would have random names"
-    assert "validate_parameters" in vars(flow) or not flow.parameters.properties, "it lacks @inherits_parameters"
+    assert isinstance(flow, TieringFlow), "import `flow` from flows.runs"
 
 
 def test_names_and_slugs_are_used_once() -> None:

@@ -16,7 +16,7 @@ from prefect.runtime import flow_run
 
 from deployments.runtime.events import emit_alert_events
 from flows.lifecycle import hot_to_warm
-from tasks import artifacts, backup, drill, report, restores
+from tasks import approval, artifacts, backup, drill, recover, report, restores
 from tests.flows.events import events
 from tests.support.difficult import TEXTS, acting, covers, demand_harmless, rendered
 from tests.support.setups.flow_runs import artifact, run
@@ -88,7 +88,7 @@ def recovery_plan(text: str) -> RecoveryPlan:
     "tasks/artifacts.py:publish_page",
     "tasks/report.py:show_quarantine",
     "tasks/drill.py:show_report",
-    "tasks/drill.py:show_recovery",
+    "tasks/recover.py:show_recovery",
 )
 def test_artifacts_are_escaped() -> None:
     artifacts.publish_table([{"text": text} for text in TEXTS.values()], "texts", "a table")
@@ -103,7 +103,7 @@ def test_artifacts_are_escaped() -> None:
         made = drill_report(text)
         drill.show_report(made, (("json", text),), "evidence/1.json")
         demand_harmless(artifact(artifacts.artifact_key("drill", f"tier-{made.tier}", made.incident)), text)
-        drill.show_recovery(recovery_plan(text), [Recovered(StoreName.MONGODB, text, True, text)])
+        recover.show_recovery(recovery_plan(text), [Recovered(StoreName.MONGODB, text, True, text)])
         demand_harmless(artifact("recovery"), text)
 
 
@@ -115,7 +115,7 @@ def described(key: str) -> str:
 
 
 @pytest.mark.usefixtures("prefect")
-@covers("tasks/drill.py:request_approval")
+@covers("tasks/approval.py:request_approval")
 def test_approval_form_is_escaped() -> None:
     forms: dict[str, str] = {}
 
@@ -123,7 +123,7 @@ def test_approval_form_is_escaped() -> None:
     def ask(text: str) -> None:
         run_id = flow_run.id
         with pytest.raises(FlowPauseTimeout):
-            drill.request_approval(recovery_plan(text), 1)
+            approval.request_approval(recovery_plan(text), 1)
         with get_client(sync_client=True) as client:
             body = {"prefix": "", "limit": 20}
             found = client.request("POST", f"/flow_runs/{run_id}/input/filter", json=body).json()

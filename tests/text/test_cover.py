@@ -43,7 +43,6 @@ EXCUSED = {
             "tiering/access/preload/reads.py": ("_store_entries",),
             "tiering/stores/bson/typed.py": ("_convert_text",),
         },
-        "installs what makes lines of a log harmless": {"tasks/artifacts.py": ("",)},
     }.items()
     for path, functions in places.items()
     for function in functions

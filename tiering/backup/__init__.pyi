@@ -1,3 +1,4 @@
+from . import api as api
 from .archiver import ArchiverSupervisor as ArchiverSupervisor
 from .catalogue import Catalogue as Catalogue
 from .catalogue import ListedBackup as ListedBackup

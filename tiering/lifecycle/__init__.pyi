@@ -1,3 +1,4 @@
+from . import api as api
 from .cache import CLIENT_NAME as CLIENT_NAME
 from .cache import TRUST_SECONDS as TRUST_SECONDS
 from .cache import invalidate_cache as invalidate_cache

@@ -105,11 +105,12 @@ def markdown(text: str) -> str:
 
 
 def log_record(*fields: Any, **more: Any) -> logging.LogRecord:
-    """Create a log record whose message is escaped; for `logging.setLogRecordFactory`.
+    """Create a log record whose message is escaped; for `logging.setLogRecordFactory`."""
+    return escape_record(logging.LogRecord(*fields, **more))
 
-    A line break in an argument becomes a space. A traceback keeps its lines.
-    """
-    record = logging.LogRecord(*fields, **more)
+
+def escape_record(record: logging.LogRecord) -> logging.LogRecord:
+    """Escape a record's message. A line break in an argument becomes a space. A traceback keeps its lines."""
     try:
         text = record.getMessage()
     except (TypeError, ValueError, KeyError):

@@ -1,3 +1,4 @@
+from . import api as api
 from .baseline import site_of as site_of
 from .baseline import store_if_changed as store_if_changed
 from .baseline import take_baseline as take_baseline

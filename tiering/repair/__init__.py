@@ -6,3 +6,7 @@ tables, preflight.py and obstacles.py find the reasons to write nothing, and wri
 The comparison is kept in the side copy, so memory does not grow with the rows, and production needs no record of a
 repair's progress: after a crash, the next comparison finds what is left.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

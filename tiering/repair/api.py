@@ -33,7 +33,7 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)  # in debug mode, Prefect logs the results of tasks
 class Repair:
     """A finished comparison, whose side copy is still running."""
 

@@ -1,1 +1,2 @@
+from . import api as api
 from .redis import RedisStore as RedisStore

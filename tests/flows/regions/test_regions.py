@@ -15,7 +15,7 @@ from prefect.settings import PREFECT_API_URL, temporary_settings
 
 from deployments.runtime.events import emit_alert_events
 from flows.regions import ONE_REGION_MESSAGE, failback, failover, region_drill, replication
-from tasks.drill import APPROVAL_ATTEMPTS
+from tasks.approval import APPROVAL_ATTEMPTS
 from tests.faults.recovery.region_defects import guarded
 from tests.flows.late_approval import approve_late
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy

@@ -22,3 +22,7 @@ Rejected alternatives:
 - openpyxl: it is pure Python and cannot read `.xls`.
 - PostgreSQL's date and time zone parsing: it reads `1/2/24` as a date in 2001, and `UTC+8` as eight hours west of UTC.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

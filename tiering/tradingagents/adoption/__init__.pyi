@@ -1,3 +1,4 @@
+from . import api as api
 from .checks import check_adoption as check_adoption
 from .detect import collections_in as collections_in
 from .exports import install_exported_datasets as install_exported_datasets

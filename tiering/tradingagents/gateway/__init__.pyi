@@ -1,3 +1,4 @@
+from . import api as api
 from .rebuild import RebuildOptions as RebuildOptions
 from .rescue import recall_later_originals as recall_later_originals
 from .rescue import warn_of_later_originals as warn_of_later_originals
