@@ -43,7 +43,13 @@ from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.model.kinds import select_by_kind
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.ledger.columns import WantedColumn, sync_columns, sync_defaults, would_change_types
+from tiering.stores.ledger.columns import (
+    WantedColumn,
+    are_columns_synced,
+    sync_columns,
+    sync_defaults,
+    would_change_types,
+)
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import count_overlapping_units
@@ -275,7 +281,8 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
             types = wanted_compressed_columns(layout.stored, compressed_types)
             companions += [(partitions.compressed_parent(dataset.name), types)]
             companions += [(table, types) for kind, table in stage_tables if kind == "packed"]
-        companions = [(table, wanted) for table, wanted in companions if partitions.relation_exists(connection, table)]
+        existing_tables = partitions.existing_relations(connection, [table for table, _ in companions])
+        companions = [(table, wanted) for table, wanted in companions if table in existing_tables]
         _update_companions(connection, dataset, companions)
         sync_defaults(connection, partitions.warm_parent(dataset.name), wanted_columns(layout.stored))
         if is_new and stores.is_one_database:
@@ -390,7 +397,8 @@ def _update_companions(
     connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[WantedColumn]]]
 ) -> None:
     """Apply the hot table's schema to its companions. Widening a type requires that no view uses it."""
-    if any(would_change_types(connection, table, columns) for table, columns in companions):
+    outdated = [(table, columns) for table, columns in companions if not are_columns_synced(connection, table, columns)]
+    if any(would_change_types(connection, table, columns) for table, columns in outdated):
         release_tables(connection, dataset)
-    for table, columns in companions:
+    for table, columns in outdated:
         sync_columns(connection, table, columns)

@@ -129,7 +129,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
         def open_lake() -> IcebergLake:
             from tiering.stores.lake.tables import IcebergLake
 
-            lake = IcebergLake(settings.warm_pg_url, objects)
+            lake = IcebergLake(warm, objects)
             exit_stack.callback(lake.close)
             return lake
 

@@ -33,6 +33,7 @@ class FaultyProxy:
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         self.held_up: dict[bytes, float] = {}  # data containing these bytes is delayed by this many seconds
         self.before: dict[bytes, Callable[[], object]] = {}  # called once, before data containing these bytes passes
+        self.sent: list[bytes] | None = None  # if a list, it collects what clients send
         self._fault: Fault | None = None
         self._passed = {"up": 0, "down": 0}
         self._lock = threading.Lock()
@@ -78,6 +79,8 @@ class FaultyProxy:
     def _pump(self, source: socket.socket, sink: socket.socket, direction: str) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(_CHUNK_BYTES):
+                if self.sent is not None and direction == "up":
+                    self.sent.append(data)
                 for words, seconds in self.held_up.items():
                     threading.Event().wait(seconds if words in data else 0)
                 for words in list(self.before):

@@ -23,6 +23,7 @@ from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.lake.tables import IcebergLake
 from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.postgres.connection import Postgres
 
 DAY = Span(days=1)
 BARS = (
@@ -81,7 +82,8 @@ def bar_rows(begin: datetime, count: int) -> list[dict[str, Any]]:
 def open_lake(settings: Settings) -> IcebergLake:
     keys = settings.s3_access_key, settings.s3_secret_key
     return IcebergLake(
-        settings.warm_pg_url, S3Objects(settings.s3_url, settings.lake_bucket, *keys, settings.s3_region)
+        Postgres(settings.warm_pg_url, "lake catalog"),
+        S3Objects(settings.s3_url, settings.lake_bucket, *keys, settings.s3_region),
     )
 
 

@@ -17,7 +17,7 @@ from tiering.model.definition import Definition, PinnedColumn
 from tiering.model.kinds import select_by_kind
 from tiering.model.text import plural
 from tiering.stores.ledger import definitions as ledger
-from tiering.stores.ledger.columns import table_identity, without_timeline
+from tiering.stores.ledger.columns import identify_columns, without_timeline
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.ownership import find_foreign_names
@@ -152,8 +152,8 @@ class _TableSource(_DatasetSource):
             # A child takes its time and subject from the topmost table. Its own table comes last, so that
             # `source_identity` is that table's after the loop.
             for table in dict.fromkeys((dataset.root.hot_table, dataset.hot_table)):
-                columns = partitions.numbered_columns(connection, table)
-                source_identity = without_timeline(table_identity(connection, table)) if columns else ""
+                columns, identity = identify_columns(connection, table)
+                source_identity = without_timeline(identity) if columns else ""
                 identities[table] = {name: f"{source_identity}/{attnum}" for attnum, name, _, _ in columns}
 
         def with_identity(column: PinnedColumn, table: str) -> PinnedColumn:

@@ -137,6 +137,16 @@ def plan_moves(
     return plan
 
 
+def is_needless_round(transitions: Sequence[Transition], earlier_plans: Sequence[Plan]) -> bool:
+    """Return whether the plans of the round that leaves the hot tier show that an export would find no unit."""
+    if tuple(transitions) != (Transition.WARM_TO_COLD,) or not earlier_plans:
+        return False
+    if any(plan.moves for plan in earlier_plans):
+        return False
+    stays = [stay for plan in earlier_plans for stay in plan.stays]
+    return not any(stay.tier is Tier.WARM or stay.reasons[0].code in ("other_transition", "moving") for stay in stays)
+
+
 def plan_rounds(dataset: Dataset, transitions: Sequence[Transition]) -> list[tuple[Transition, ...]]:
     """List what a run of these transitions plans and moves, one round after the other.
 

@@ -52,6 +52,7 @@ from tiering.stores.ledger.survey import (
 )
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.catalog_cache import cache_catalog
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.time_survey import SMALL_BYTES_MAX, estimate_newest, find_large_table, read_row_counters
 
@@ -279,7 +280,7 @@ def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> H
     """Return the hot units, the late row count per unit, and the time of the newest row."""
     if is_dropped(stores, dataset):
         return _survey_dropped_table(stores, dataset)
-    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection, cache_catalog(connection):
         parts = tables.list_hot_and_sealed(connection, dataset, with_sizes=True)
         is_by_rows = moves_by_rows(connection, dataset)
         estimate = read_estimate(stores, connection, dataset.root) if is_routine else None
@@ -318,7 +319,7 @@ def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> H
 def _survey_dropped_table(stores: Stores, dataset: Dataset) -> HotSurvey:
     """Find the rows that had left the table, but not yet the hot database."""
     grid = read_grid(stores, dataset)
-    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection, cache_catalog(connection):
         parts = tables.list_hot_and_sealed(connection, dataset, with_sizes=True)
         waiting_counts = count_late_rows(connection, dataset, grid) if dataset.parent else []
     sealed_units = _list_hot_units(stores, dataset, parts)

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from tiering import errors
 from tiering.lifecycle.plan.backlog import PassBudget
-from tiering.lifecycle.plan.moves import LEAVING_HOT, LateRows, plan_rounds
+from tiering.lifecycle.plan.moves import LEAVING_HOT, LateRows, is_needless_round, plan_rounds
 from tiering.lifecycle.plan.run_report import RunReport, is_finished
 from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.model import Dataset, Move, Plan, Receipt, Transition, Unit
@@ -76,6 +76,7 @@ class MoveRun:
         self._hands_over = hands_over
         self._expire_tenants = expire_tenants
         self._postponed: set[Unit] = set()
+        self._pass_plans: list[Plan] = []
         self.report = RunReport(is_dry_run=dry_run)
 
     def run(self, datasets: Iterable[Dataset], transitions: Sequence[Transition]) -> RunReport:
@@ -112,8 +113,10 @@ class MoveRun:
         includes = self._includes
         while True:
             self._postponed = set()
+            self._pass_plans = []
             for transitions in rounds:
-                self._run_round(members, transitions, includes)
+                if not is_needless_round(transitions, self._pass_plans):
+                    self._run_round(members, transitions, includes)
             if self._hands_over or not self._postponed:
                 break
             # Earlier units have had their turn, also those that failed.
@@ -162,6 +165,7 @@ class MoveRun:
         stays = tuple(stay for stay in whole_plan.stays if includes(stay.unit))
         plan = replace(whole_plan, moves=moves, stays=stays)
         self.report.add_plan(plan)
+        self._pass_plans.append(plan)
         return plan
 
     def _move_plan(self, plan: Plan, budget: PassBudget) -> list[Receipt]:

@@ -36,9 +36,9 @@ from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import (
     WantedColumn,
     find_missing_types,
+    identify_columns,
     known_columns,
     put_columns,
-    table_identity,
     tagged_columns,
     without_timeline,
 )
@@ -46,7 +46,7 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import take_advisory_lock
-from tiering.stores.postgres.rows.children import has_ancestors, hot_columns
+from tiering.stores.postgres.rows.children import has_ancestors, with_inherited_columns
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +165,8 @@ def _describe_hot_table(stores: Stores, dataset: Dataset) -> tuple[list[tuple[in
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         if dataset.parent and not has_ancestors(connection, dataset):
             return [], ""
-        return hot_columns(connection, dataset), table_identity(connection, parent)
+        columns, identity = identify_columns(connection, parent)
+        return with_inherited_columns(connection, dataset, columns), identity
 
 
 def _read_dropped_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:

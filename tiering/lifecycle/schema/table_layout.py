@@ -21,6 +21,7 @@ from tiering.policy.inventory import TablePart
 from tiering.policy.obstacles import Obstacle, reject_blocking
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, owner_partitions, partitions
+from tiering.stores.postgres.catalog_cache import cache_catalog
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     execute_format,
@@ -249,7 +250,7 @@ def require_admissible(stores: Stores, dataset: Dataset) -> None:
 def require_movable(stores: Stores, dataset: Dataset) -> None:
     """Raise SchemaMismatch, naming everything that pauses the moves of a dataset and its children."""
     if dataset.form is Form.TABLE and not dataset.parent:  # a child's own moves do not touch the owner's table
-        with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection, cache_catalog(connection):
             reject_blocking("move rows of", dataset.name, find_family_obstacles(connection, dataset))
             if stores.is_one_database and not dataset.table:
                 _require_same_key_order(connection, dataset)
@@ -273,8 +274,9 @@ def require_batches_movable(connection: Connection, dataset: Dataset) -> None:
     if dataset.parent:
         return
     obstacles: list[Obstacle] = []
-    for member in dataset.family:
-        obstacles += table_layout_of(connection, member).find_batch_obstacles(connection)
+    with cache_catalog(connection):
+        for member in dataset.family:
+            obstacles += table_layout_of(connection, member).find_batch_obstacles(connection)
     reject_blocking("move rows of", dataset.name, obstacles)
 
 

@@ -27,12 +27,12 @@ from tiering.lifecycle.schema.dropped_tables import find_lost_columns
 from tiering.model import Column, Dataset, Tier
 from tiering.model.migration import LOST, REPLACED, ChangeKind, MigrationState, SampledRow, ValueChange
 from tiering.stores.ledger import table_evidence as ledger
-from tiering.stores.ledger.columns import relabel_initial_default, table_identity, without_timeline
+from tiering.stores.ledger.columns import identify_columns, relabel_initial_default, table_identity, without_timeline
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, table_facts
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch, identifier
 from tiering.stores.postgres.rows.catalog import count_pages
-from tiering.stores.postgres.rows.children import hot_columns
+from tiering.stores.postgres.rows.children import with_inherited_columns
 from tiering.stores.postgres.time_survey import SMALL_PAGES_MAX
 
 log = logging.getLogger(__name__)
@@ -81,9 +81,11 @@ def inspect_table(
     with stores.hot.transaction("sample", dataset.name, read_only=True, lock_timeout_ms=lock_timeout_ms) as connection:
         # The lock keeps a migration from altering the table between the catalog reads and the sample.
         execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", dataset.hot_table)
-        if [column[1:3] for column in hot_columns(connection, dataset)] != [(c.name, c.pg_type) for c in layout.live]:
+        own_columns, identity = identify_columns(connection, dataset.hot_table)
+        present_columns = with_inherited_columns(connection, dataset, own_columns)
+        if [column[1:3] for column in present_columns] != [(c.name, c.pg_type) for c in layout.live]:
             raise errors.CommitConflict("sample", dataset.hot_table, "it was altered meanwhile", "Run it again.")
-        identity = without_timeline(table_identity(connection, dataset.hot_table))
+        identity = without_timeline(identity)
         if state.lost or state.facts.identity not in ("", identity):
             state = _with_lost_columns(connection, dataset, state)
         facts = table_facts.read_facts(connection, dataset, identity, layout.stored)

@@ -21,7 +21,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from psycopg2.extensions import connection as Connection
 from pyarrow.lib import ArrowException
-from pydantic import SecretStr
 from pyiceberg.exceptions import NoSuchTableError, TableAlreadyExistsError
 from pyiceberg.manifest import DataFile, ManifestContent, ManifestFile
 from pyiceberg.schema import Schema
@@ -91,8 +90,8 @@ class IcebergLake:
     permanent `AccessDenied`. Methods that take a dataset raise `NotFound` if it has no lake table.
     """
 
-    def __init__(self, database_url: SecretStr, objects: Bucket) -> None:
-        self._database = Postgres(database_url, "lake catalog")
+    def __init__(self, database: Postgres, objects: Bucket) -> None:
+        self._database = database
         self._objects = objects
         self._opened: tuple[int, StagingCatalog] | None = None
 

@@ -10,16 +10,28 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
+from weakref import WeakSet
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import LakeColumn
 from tiering.model.columns import TYPE_SCHEMA
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_one, fetch_value
-from tiering.stores.postgres.partitions import COLUMN_TYPE, column_defaults, numbered_columns, regclass
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
+from tiering.stores.postgres.partitions import (
+    COLUMN_TYPE,
+    NUMBERED_COLUMNS,
+    column_defaults,
+    numbered_columns,
+    regclass,
+)
 
 _TAG = "tiering field "
+
+_CLUSTER = "SELECT system_identifier, timeline_id FROM pg_control_system(), pg_control_checkpoint()"
+_MAY_READ_CONTROL = """SELECT has_function_privilege('pg_control_system()', 'EXECUTE')
+                          AND has_function_privilege('pg_control_checkpoint()', 'EXECUTE')"""
+_control_readers: WeakSet[Connection] = WeakSet()
 
 # A recorded type with its present schema: it may have been moved, and releases up to 0.4.0 left out a schema that was
 # on the search_path. The warm table's column has the type itself. Without that table, the path decides as it did then.
@@ -51,20 +63,28 @@ def table_identity(connection: Connection, table: str) -> str:
     While it is unchanged, attnums identify the same columns. It ends with the timeline, because a server may reuse an
     attnum after point-in-time recovery.
     """
-    row = fetch_one(
+    return identify_columns(connection, table)[1]
+
+
+def identify_columns(connection: Connection, table: str) -> tuple[list[tuple[int, str, str, bool]], str]:
+    """Return a table's `numbered_columns` and its `table_identity`, from one statement."""
+    cluster = _CLUSTER if _may_read_control(connection) else "SELECT"
+    rows = fetch(
         connection,
-        """SELECT (SELECT oid FROM pg_database WHERE datname = current_database()), to_regclass(%s)::oid,
-                  has_function_privilege('pg_control_system()', 'EXECUTE')
-                  AND has_function_privilege('pg_control_checkpoint()', 'EXECUTE')""",
-        (regclass(table),),
+        f"""SELECT attnum, attname, pg_type, attnotnull, d.oid, to_regclass(%s)::oid, cluster.*
+            FROM pg_database d CROSS JOIN ({cluster}) cluster LEFT JOIN ({NUMBERED_COLUMNS}) columns ON true
+            WHERE datname = current_database() ORDER BY attnum""",
+        (regclass(table), regclass(table)),
     )
-    assert row is not None
-    database_oid, table_oid, may_read_control = row
-    parts = [str(database_oid), str(table_oid)]
-    if may_read_control:
-        statement = "SELECT system_identifier, timeline_id FROM pg_control_system(), pg_control_checkpoint()"
-        parts += [str(part) for part in fetch_one(connection, statement) or ()]
-    return ".".join(parts)
+    columns = [row[:4] for row in rows if row[0] is not None]
+    return columns, ".".join(map(str, rows[0][4:]))
+
+
+def _may_read_control(connection: Connection) -> bool:
+    """Return whether the role may read the cluster's identifier. After a later REVOKE, one transaction fails."""
+    if connection not in _control_readers and fetch_value(connection, _MAY_READ_CONTROL):
+        _control_readers.add(connection)
+    return connection in _control_readers
 
 
 def without_timeline(identity: str) -> str:
@@ -201,13 +221,15 @@ def would_change_types(connection: Connection, table: str, wanted: Sequence[Want
 
 def are_columns_synced(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
     """Return whether a companion exists and `sync_columns` would leave it as it is."""
-    current_columns = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
-    tagged_names = tagged_columns(connection, table)
-    return all(
-        tagged_names.get(column.field_id) == column.name
-        and current_columns[column.name] in ((column.pg_type, False), (column.pg_type, not column.is_nullable))
-        for column in wanted
-    )
+    statement = f"""SELECT col_description(to_regclass(%s), attnum), attname, pg_type, attnotnull
+                    FROM ({NUMBERED_COLUMNS}) columns"""
+    rows = fetch(connection, statement, (regclass(table), regclass(table)))
+    not_nulls = {(tag, name, pg_type): not_null for tag, name, pg_type, not_null in rows}
+    for column in wanted:
+        not_null = not_nulls.get((f"{_TAG}{column.field_id}", column.name, column.pg_type))
+        if not_null is None or (not_null and column.is_nullable):
+            return False
+    return True
 
 
 def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:

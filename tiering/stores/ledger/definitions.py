@@ -5,10 +5,12 @@ from __future__ import annotations
 from psycopg2.extensions import connection as Connection
 
 from tiering.model.definition import Definition
+from tiering.stores.ledger.version import has_ledger_table
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 from tiering.stores.postgres.partitions import existing_relations
 
 DEFINITIONS = "SELECT dataset, definition::text FROM tiering.dataset_definition"
+_SOURCES = "SELECT dataset, max(source) FROM tiering.lake_column GROUP BY dataset"
 
 _DEPENDENT_UNITS = """
     SELECT count(*) FROM (
@@ -30,15 +32,15 @@ def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dic
 
     A standby's or a restored ledger may be of an earlier version, and have no definitions.
     """
-    tables = existing_relations(connection, ["tiering.dataset_definition", "tiering.lake_column"])
-    definitions: dict[str, Definition] = {}
-    if "tiering.dataset_definition" in tables:
-        definitions = {name: Definition.from_json(text) for name, text in fetch(connection, DEFINITIONS)}
-    if "tiering.lake_column" not in tables:
-        return definitions, {}
-    statement = """SELECT dataset, max(source) FROM tiering.lake_column
-                   WHERE dataset <> ALL(%s::text[]) GROUP BY dataset"""
-    return definitions, dict(fetch(connection, statement, (list(definitions),)))
+    if not has_ledger_table(connection, "tiering.lake_column"):
+        return {}, {}
+    if not has_ledger_table(connection, "tiering.dataset_definition"):
+        return {}, dict(fetch(connection, _SOURCES))
+    rows = fetch(
+        connection, f"SELECT * FROM ({DEFINITIONS}) definitions FULL JOIN ({_SOURCES}) sources USING (dataset)"
+    )
+    definitions = {name: Definition.from_json(text) for name, text, _ in rows if text is not None}
+    return definitions, {name: source for name, text, source in rows if text is None}
 
 
 def put_definition(connection: Connection, dataset: str, definition: Definition) -> None:
@@ -52,7 +54,8 @@ def has_been_installed(connection: Connection, dataset: str) -> bool:
     """Return whether a dataset has a definition or, in the ledger of an earlier release, a move."""
     return any(
         fetch(connection, f"SELECT FROM {table} WHERE dataset = %s LIMIT 1", (dataset,))
-        for table in existing_relations(connection, ["tiering.dataset_definition", "tiering.move"])
+        for table in ("tiering.dataset_definition", "tiering.move")
+        if has_ledger_table(connection, table)
     )
 
 

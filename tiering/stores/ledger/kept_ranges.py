@@ -9,12 +9,13 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Plan
 from tiering.policy.spans import overlaps_any
-from tiering.stores.postgres.connection import execute, fetch, fetch_value, take_advisory_lock
+from tiering.stores.ledger.version import has_ledger_table
+from tiering.stores.postgres.connection import execute, fetch, take_advisory_lock
 
 
 def kept_ranges(connection: Connection, dataset: str) -> list[tuple[datetime, datetime]]:
     """List a dataset's kept ranges in order. A ledger that has not been migrated yet has none."""
-    if not fetch_value(connection, "SELECT to_regclass('tiering.kept_hot')"):
+    if not has_ledger_table(connection, "tiering.kept_hot"):
         return []
     statement = "SELECT lower(one), upper(one) FROM tiering.kept_hot, unnest(ranges) one WHERE dataset = %s ORDER BY 1"
     return fetch(connection, statement, (dataset,))

@@ -30,6 +30,12 @@ _HORIZONS = """
 
 _SEQUENCE = "pg_get_serial_sequence('tiering.' || name, name || '_id')::regclass"
 
+_LAST_IDS_AND_ROW_COUNTS = f"""
+    SELECT (SELECT json_object_agg(name, coalesce(pg_sequence_last_value({_SEQUENCE}), 0))
+            FROM unnest(%s::text[]) AS name),
+           (SELECT json_object_agg(dataset, row_count)
+            FROM (SELECT dataset, sum(row_count)::bigint AS row_count FROM tiering.unit GROUP BY dataset) sums)"""
+
 
 def _fetch_rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
     """Run a query. A ledger that is not installed yet, or is from before marks existed, has no rows."""
@@ -95,10 +101,8 @@ def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
     with ledger.transaction("add", "a high-water mark") as connection:
         number = fetch_value(connection, "INSERT INTO tiering.mark (token) VALUES (%s) RETURNING number", (token,))
         horizons = fetch(connection, _HORIZONS, (list(datasets),))
-        ids_query = f"SELECT name, coalesce(pg_sequence_last_value({_SEQUENCE}), 0) FROM unnest(%s::text[]) AS name"
-        rows = fetch(connection, "SELECT dataset, sum(row_count)::bigint FROM tiering.unit GROUP BY dataset")
-        last_ids = fetch(connection, ids_query, (list(SEQUENCES),))
-        return Mark(number, token, dict(horizons), dict(last_ids), dict(rows))
+        [(last_ids, row_counts)] = fetch(connection, _LAST_IDS_AND_ROW_COUNTS, (list(SEQUENCES),))
+        return Mark(number, token, dict(horizons), last_ids, row_counts or {})
 
 
 def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> None:

@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.sql import LEDGER_VERSION
-from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
+from tiering.stores.ledger.version import NOT_INSTALLED, read_version, remember_version, require_known_version
 from tiering.stores.postgres.connection import Postgres, fetch_value
 
 log = logging.getLogger(__name__)
@@ -55,6 +55,7 @@ class LedgerDatabase(Postgres):
         try:
             version = read_version(connection)
             require_known_version(version)
+            remember_version(connection, version)
             if self._migrates and NOT_INSTALLED < version < LEDGER_VERSION and fetch_value(connection, _MAY_MIGRATE):
                 log.info("migrating the ledger from version %d to %d", version, LEDGER_VERSION)
                 # The migration runs on another connection, so this one releases its locks first.

@@ -10,8 +10,8 @@ from pydantic import TypeAdapter
 
 from tiering.model.migration import MigrationState, SampledRow
 from tiering.stores.ledger.records import OPEN_STATES
+from tiering.stores.ledger.version import has_ledger_table
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
-from tiering.stores.postgres.partitions import relation_exists
 
 
 @cache
@@ -27,7 +27,7 @@ def _sample_codec() -> TypeAdapter[list[SampledRow]]:
 def read_state(connection: Connection, dataset: str) -> tuple[int, MigrationState]:
     """Return a dataset's state and its version, which is 0 if none is recorded, as in a ledger before version 5."""
     statement = "SELECT version, state::text FROM tiering.table_evidence WHERE dataset = %s"
-    if relation_exists(connection, "tiering.table_evidence") and (row := fetch_one(connection, statement, (dataset,))):
+    if has_ledger_table(connection, "tiering.table_evidence") and (row := fetch_one(connection, statement, (dataset,))):
         return row[0], _state_codec().validate_json(row[1])
     return 0, MigrationState()
 

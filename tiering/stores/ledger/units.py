@@ -13,7 +13,6 @@ from dataclasses import astuple
 from datetime import datetime
 from typing import Any, Unpack
 
-import psycopg2
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
@@ -37,10 +36,8 @@ from tiering.stores.postgres.connection import (
     fetch,
     fetch_one,
     fetch_value,
-    map_errors,
     take_advisory_lock,
 )
-from tiering.stores.postgres.liveness import hold_session
 
 STEP_GATE = "tiering.steps"
 """No step of a move begins while this advisory lock is held. A logical backup uses it to get its snapshots."""
@@ -160,21 +157,10 @@ class Ledger:
         The locks end with the connection, so a killed run blocks nobody. The epoch is the fencing token: a run that
         only seemed dead cannot advance a move after another run has taken over.
         """
-        subject = ", ".join(map(str, move_ids))
-        connection = self.database.connect(f"lease move {subject}")
-        try:
-            with map_errors("lease move", subject):
-                hold_session(connection)
-                # In autocommit mode the lock is released at once, so this only waits until the gate is open.
-                take_advisory_lock(connection, STEP_GATE, shared=True)
-                leases = _acquire_leases(connection, move_ids, owner)
-            yield leases
-        finally:
-            with contextlib.suppress(psycopg2.Error):
-                # Unlock explicitly: the server notices a closed connection asynchronously, and the next step could
-                # find the lease still held.
-                execute(connection, "SELECT pg_advisory_unlock_all()")
-                connection.close()
+        with self.database.session("lease move", ", ".join(map(str, move_ids))) as connection:
+            # In autocommit mode the lock is released at once, so this only waits until the gate is open.
+            take_advisory_lock(connection, STEP_GATE, shared=True)
+            yield _acquire_leases(connection, move_ids, owner)
 
     def advance(
         self, connection: Connection, record: MoveRecord, state: State, **update: Unpack[MoveUpdate]
@@ -402,14 +388,13 @@ class Ledger:
 
 
 def _acquire_leases(connection: Connection, move_ids: Sequence[int], owner: str) -> Leases:
-    try_locks = "SELECT id FROM unnest(%s::int[]) AS id WHERE pg_try_advisory_lock(%s, id)"
-    locked_ids = fetch(connection, try_locks, (list(move_ids), LEASE_SPACE))
     # Only the locked moves get a new epoch. Raising it for another run's move would fence that run.
     rows = fetch(
         connection,
-        f"""UPDATE tiering.move SET lease_epoch = lease_epoch + 1, lease_owner = %s
-            WHERE move_id = ANY(%s) RETURNING {_MOVE_COLUMNS}""",
-        (owner, [move_id for (move_id,) in locked_ids]),
+        f"""WITH locked AS MATERIALIZED (SELECT id FROM unnest(%s::int[]) AS id WHERE pg_try_advisory_lock(%s, id))
+            UPDATE tiering.move SET lease_epoch = lease_epoch + 1, lease_owner = %s
+            WHERE move_id = ANY(ARRAY(TABLE locked)) RETURNING {_MOVE_COLUMNS}""",
+        (list(move_ids), LEASE_SPACE, owner),
     )
     leases: Leases = {row[0]: _move_from_row(row) for row in rows}
     if len(leases) < len(move_ids):

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from weakref import WeakSet
+
 import psycopg2.errors
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.postgres.connection import fetch
+from tiering.stores.postgres.partitions import relation_exists
 
 NOT_INSTALLED = 0
 UNVERSIONED = 1
 
 _HAS_LEDGER = "SELECT FROM pg_tables WHERE schemaname = 'tiering' AND tablename = 'unit'"
+
+_connections_to_current_ledger: WeakSet[Connection] = WeakSet()
 
 
 def read_version(connection: Connection) -> int:
@@ -27,6 +32,17 @@ def read_version(connection: Connection) -> int:
     if rows:
         return int(rows[0][0])
     return UNVERSIONED if fetch(connection, _HAS_LEDGER) else NOT_INSTALLED
+
+
+def remember_version(connection: Connection, version: int) -> None:
+    """Note the version that a new connection has found, for `has_ledger_table`."""
+    if version == LEDGER_VERSION:
+        _connections_to_current_ledger.add(connection)
+
+
+def has_ledger_table(connection: Connection, table: str) -> bool:
+    """Return whether the ledger has a table that its earlier versions lack. A current ledger needs no query."""
+    return connection in _connections_to_current_ledger or relation_exists(connection, table)
 
 
 def require_known_version(version: int) -> None:

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle
+from typing import Any
+from weakref import WeakSet
 
 import psycopg2
 from psycopg2.extensions import connection as Connection
@@ -30,6 +32,9 @@ _FACTS = f"""
     FROM pg_database WHERE datname = current_database()"""
 _SYSTEM_ID = "SELECT system_identifier::text FROM pg_control_system()"
 
+_unrestricted_connections: WeakSet[Connection] = WeakSet()
+"""These read all facts in one statement. If that fails after a REVOKE or an uninstall, the connection is closed."""
+
 
 def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
     """Read the identity of the ledger's database and its claim. Works for any role, and without a ledger."""
@@ -50,13 +55,24 @@ def has_cold_units(warm: Postgres) -> bool:
         return installation.has_lake_files(connection)
 
 
-def _read_identity(connection: Connection) -> LedgerFacts:
-    [row] = fetch(connection, _FACTS)
-    name, oid, started_at, is_standby, side_copy, recovery_id, folder, may_identify, may_read, may_write = row
+def _read_permitted_facts(connection: Connection) -> tuple[Any, ...]:
+    [facts] = fetch(connection, _FACTS)
+    *_, may_identify, may_read, _ = facts
+    if may_identify and may_read:
+        _unrestricted_connections.add(connection)
     # A missing table or privilege would fail the whole statement, so the first query decides what this one reads.
     system_id_query = _SYSTEM_ID if may_identify else "SELECT ''"
     claim_query = installation.CLAIM_QUERY if may_read else "SELECT ''"
-    [(system_id, claim_json)] = fetch(connection, f"SELECT ({system_id_query}), ({claim_query})")
+    return facts + fetch(connection, f"SELECT ({system_id_query}), ({claim_query})")[0]
+
+
+def _read_identity(connection: Connection) -> LedgerFacts:
+    if connection in _unrestricted_connections:
+        [row] = fetch(connection, f"SELECT *, ({_SYSTEM_ID}), ({installation.CLAIM_QUERY}) FROM ({_FACTS}) facts")
+    else:
+        row = _read_permitted_facts(connection)
+    name, oid, started_at, is_standby, side_copy, recovery_id, folder, *_ = row
+    *_, may_read, may_write, system_id, claim_json = row
 
     parameters = connection.info.dsn_parameters
     hosts = parameters.get("host") or parameters.get("hostaddr", "")

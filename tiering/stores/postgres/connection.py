@@ -18,7 +18,7 @@ from tiering.stores import stalls
 from tiering.stores.activity import current_activity, record_store_call
 from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
-from tiering.stores.postgres.liveness import SILENCE_SETTINGS, hold_session, limit_blocking
+from tiering.stores.postgres.liveness import SILENCE_SETTINGS, hold_session, limit_blocking, release_session
 from tiering.stores.postgres.pool import ConnectionPool
 from tiering.stores.postgres.startup import REJECTED_OPTIONS, open_session
 from tiering.stores.postgres.urls import parse_url
@@ -210,7 +210,7 @@ class Postgres:
         sessions.track_session(connection, self.url, self._activity)
 
     def connect(self, operation: str = "connect") -> Connection:
-        """Open a connection outside the pool, for COPY and leases. The caller closes it."""
+        """Open a connection outside the pool, for work that changes its session. The caller closes it."""
         with map_errors(operation, self.name):
             return self._connect()
 
@@ -263,6 +263,27 @@ class Postgres:
             except BaseException:
                 connection.close()
                 raise
+
+    @contextlib.contextmanager
+    def session(self, operation: str, subject: str) -> Iterator[Connection]:
+        """Lend a connection in autocommit mode, for advisory locks that end with the body or with this process."""
+        with map_errors(operation, subject), self._pool.borrow_for_session() as connection:
+            try:
+                self._track_session(connection)
+                connection.set_session(isolation_level="default", readonly="default")
+                hold_session(connection)
+                yield connection
+            except BaseException as exc:
+                if _is_read_only(exc):
+                    self._pool.invalidate()
+                raise
+            finally:
+                try:
+                    with contextlib.suppress(psycopg2.Error):
+                        release_session(connection)
+                finally:
+                    if connection.autocommit:  # the release has failed or was interrupted, so it may still hold locks
+                        connection.close()
 
     @contextlib.contextmanager
     def lock_operation(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:

@@ -188,13 +188,22 @@ def limit_blocking(connection: Connection, *, lock_timeout_ms: int | None = None
 
 
 def hold_session(connection: Connection, limit_seconds: int = SILENCE_SECONDS) -> None:
-    """Prepare a connection for a session lock or a temporary slot. It must stay in autocommit mode until it closes."""
+    """Prepare a connection for a session lock or a temporary slot. It stays in autocommit mode until it is released."""
     assert isinstance(connection, PingedConnection)
     connection.autocommit = True
     connection._holds_session = True
     connection._limit_seconds = limit_seconds
     with connection.cursor() as cursor:
         cursor.execute("SET idle_session_timeout = %s", (f"{limit_seconds}s",))
+
+
+def release_session(connection: Connection) -> None:
+    """Release the advisory locks of a session, and undo `hold_session`."""
+    assert isinstance(connection, PingedConnection)
+    with connection._ping_lock, connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_unlock_all(), set_config('idle_session_timeout', '0', false)")
+        connection._holds_session = False
+        connection.autocommit = False
 
 
 def watch_copy(connection: Connection) -> AbstractContextManager[None]:

@@ -21,6 +21,7 @@ from tiering.model import Dataset, Unit
 from tiering.model.table_time import time_axis
 from tiering.model.trash_name import trash_name
 from tiering.stores.postgres import times
+from tiering.stores.postgres.catalog_cache import fetch_catalog
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_one, fetch_value, identifier
 from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.times import dated_condition as dated_condition
@@ -44,6 +45,9 @@ COLUMN_TYPE = """concat(
        AND NOT starts_with(format_type(oid, NULL), typnamespace::regnamespace || '.')),
     format_type(atttypid, atttypmod))"""
 """The type of a row of `pg_attribute`, with its schema unless it is built in, whatever the search_path."""
+
+NUMBERED_COLUMNS = f"""SELECT attnum, attname, {COLUMN_TYPE} AS pg_type, attnotnull FROM pg_attribute
+                       WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +124,7 @@ def trash_table(unit: Unit, move_id: int, purpose: str) -> str:
 
 def relation_exists(connection: Connection, table: str) -> bool:
     """Return whether a relation exists."""
-    return bool(fetch_value(connection, "SELECT to_regclass(%s) IS NOT NULL", (regclass(table),)))
+    return bool(fetch_catalog(connection, "SELECT to_regclass(%s) IS NOT NULL", (regclass(table),))[0][0])
 
 
 def existing_relations(connection: Connection, names: Sequence[str]) -> list[str]:
@@ -424,12 +428,7 @@ def size_bytes(connection: Connection, table: str) -> int:
 
 def numbered_columns(connection: Connection, table: str) -> list[tuple[int, str, str, bool]]:
     """Return (attnum, name, type, NOT NULL) of a table's columns in order; empty if the table does not exist."""
-    return fetch(
-        connection,
-        f"""SELECT attnum, attname, {COLUMN_TYPE}, attnotnull FROM pg_attribute
-           WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
-        (regclass(table),),
-    )
+    return fetch(connection, NUMBERED_COLUMNS, (regclass(table),))
 
 
 def described_columns(connection: Connection, table: str) -> list[tuple[str, str, bool]]:
@@ -464,14 +463,14 @@ def regclass(table: str) -> str:
 
 def partition_column(connection: Connection, table: str) -> str | None:
     """Return the column that a table is range-partitioned by; None unless there is exactly one."""
-    row = fetch_one(
+    rows = fetch_catalog(
         connection,
         """SELECT a.attname FROM pg_partitioned_table p JOIN pg_attribute a ON a.attrelid = p.partrelid
              AND a.attnum = p.partattrs[0]
            WHERE p.partrelid = to_regclass(%s) AND p.partstrat = 'r' AND p.partnatts = 1""",
         (regclass(table),),
     )
-    return str(row[0]) if row else None
+    return str(rows[0][0]) if rows else None
 
 
 def has_unit_partitions(connection: Connection, dataset: Dataset) -> bool:

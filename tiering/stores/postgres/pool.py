@@ -67,6 +67,10 @@ class ConnectionPool:
         """
         return self._lend(is_for_read=True)
 
+    def borrow_for_session(self) -> AbstractContextManager[Connection]:
+        """Like `borrow`, outside the limit: its holder borrows further connections, and must not wait for itself."""
+        return self._lend(is_for_read=False)
+
     @contextmanager
     def _lend(self, *, is_for_read: bool) -> Iterator[Connection]:
         idle = self._idle  # `invalidate` replaces the list

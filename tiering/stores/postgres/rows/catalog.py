@@ -9,6 +9,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.catalog_cache import fetch_catalog
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.partitions import regclass
 
@@ -44,7 +45,7 @@ def moves_by_rows(connection: Connection, dataset: Dataset) -> bool:
 
 def referencing_keys(connection: Connection, table: str) -> list[ForeignKey]:
     """List the foreign keys that refer to a table or to its partitions."""
-    rows = fetch(
+    rows = fetch_catalog(
         connection,
         f"""{TREE}, keys AS (SELECT * FROM pg_constraint WHERE contype = 'f' AND confrelid IN (TABLE tree))
             SELECT conname, nspname || '.' || relname, {COLUMN_NAMES.format("conkey", "conrelid")},
@@ -97,7 +98,7 @@ def read_primary_key(connection: Connection, table: str) -> list[str]:
 def count_pages(connection: Connection, table: str) -> int:
     """Count the heap pages of a table with its partitions or chunks; 0 if it does not exist."""
     statement = f"{TREE} SELECT sum(pg_relation_size(id))::bigint / current_setting('block_size')::integer FROM tree"
-    return int(fetch_value(connection, statement, {"table": regclass(table)}) or 0)
+    return int(fetch_catalog(connection, statement, {"table": regclass(table)})[0][0] or 0)
 
 
 def estimate_reusable_bytes(connection: Connection, table: str) -> int | None:

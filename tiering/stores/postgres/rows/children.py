@@ -81,7 +81,14 @@ def has_ancestors(connection: Connection, dataset: Dataset) -> bool:
 
 def hot_columns(connection: Connection, dataset: Dataset) -> list[tuple[int, str, str, bool]]:
     """Like `numbered_columns` of any dataset's hot table, followed by the columns that a child inherits."""
-    columns = partitions.numbered_columns(connection, dataset.hot_table)
+    return with_inherited_columns(connection, dataset, partitions.numbered_columns(connection, dataset.hot_table))
+
+
+def with_inherited_columns(
+    connection: Connection, dataset: Dataset, own_columns: list[tuple[int, str, str, bool]]
+) -> list[tuple[int, str, str, bool]]:
+    """Complete the `numbered_columns` of a hot table to its `hot_columns`."""
+    columns = list(own_columns)
     if not columns or not dataset.parent:
         return columns
     types = {name: pg_type for name, pg_type, _ in partitions.described_columns(connection, dataset.root.table)}

@@ -1,0 +1,41 @@
+"""Read each fact of the catalog once within one inspection of a table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres.connection import fetch
+
+_Rows = list[tuple[Any, ...]]
+
+_inspection: ContextVar[tuple[Connection, dict[str, _Rows]] | None] = ContextVar("catalog reads", default=None)
+
+
+@contextmanager
+def cache_catalog(connection: Connection) -> Iterator[None]:
+    """Let `fetch_catalog` reuse its results on this connection until the block ends.
+
+    The block must lie within one transaction, change no table, and repeat no check after a lock, which has to see the
+    migration for which it has waited.
+    """
+    token = _inspection.set((connection, {}))
+    try:
+        yield
+    finally:
+        _inspection.reset(token)
+
+
+def fetch_catalog(connection: Connection, statement: str, arguments: object) -> _Rows:
+    """Like `fetch`, but within `cache_catalog` the server is queried only once."""
+    cached_connection, results = _inspection.get() or (None, {})
+    if cached_connection is not connection:
+        return fetch(connection, statement, arguments)
+    key = repr((statement, arguments))
+    if key not in results:
+        results[key] = fetch(connection, statement, arguments)
+    return list(results[key])
