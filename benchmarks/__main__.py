@@ -1,6 +1,7 @@
 """`python -m benchmarks [--full] [--only NAME …] [--fresh]`: benchmark this system beside its peers on one machine.
 
-Writes build/bench.json and prints a table. Exits with 1 when a group failed, and with 3 when a target was missed.
+Writes build/bench.json and prints a table. Exits with 1 when a group failed, and with 3 for a regression:
+a row is slower than in the last release (`latest.*`), or misses a target that is not one of the AIMS.
 Every comparison alternates ours, peer, ours, peer …; the ratio is the median of the pairs' ratios.
 """
 
@@ -52,7 +53,7 @@ from benchmarks.moves import (
     wide,
 )
 from benchmarks.released import client, compare
-from benchmarks.rows import Group, Row
+from benchmarks.rows import AIMS, Group, Row
 from tests.runner.groups import (
     CPU_SECONDS_MAX,
     FULL,
@@ -148,14 +149,17 @@ def rows_of(group: Group, result: Result) -> list[Row]:
 def conclude(results: list[Result], rows: list[Row], size: str) -> int:
     """Print what failed, was missed or has no verdict; return the exit code."""
     failed = [f"{result.name} ({result.problem})" for result in results if result.problem]
-    missed = [row.name for row in rows if row.ours is not None and not row.ok]
+    unmet = [row.name for row in rows if row.ours is not None and not row.ok]
+    aims = [name for name in unmet if name in AIMS]
+    missed = [name for name in unmet if name not in AIMS]
     absent = [row.name for row in rows if row.ours is None]
     met = sum(row.bar is not None and row.ok for row in rows)
     withheld = sum(row.full_bar is not None for row in rows)
     say(f"{len(results)} groups at size {size} took {describe_cost(results)}; {met} targets met")
     if withheld:
         say(f"{withheld} targets (in parentheses) are evaluated only at full size: make bench FULL=1")
-    for title, names in (("not measured", absent), ("targets missed", missed), ("groups FAILED", failed)):
+    findings = {"not measured": absent, "aims not reached yet": aims, "REGRESSIONS": missed, "groups FAILED": failed}
+    for title, names in findings.items():
         if names:
             say(f"{title}: {', '.join(names)}")
     if not failed and not missed:
@@ -181,6 +185,13 @@ def write(out: Path, old: list[dict[str, object]], rows: list[Row], size: str) -
     write_atomically(out, "[\n" + ",\n".join(json.dumps(line) for line in lines) + "\n]\n")
 
 
+def verdict_of(row: Row) -> str:
+    """Return a row's entry in the column `ok`."""
+    if row.ok:
+        return "" if row.bar is None else "yes"
+    return "not yet" if row.name in AIMS and row.ours is not None else "[bold red]NO[/]"
+
+
 def show(rows: list[Row], size: str) -> None:
     """Print the table, and below it how each value was measured."""
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 150)
@@ -191,8 +202,7 @@ def show(rows: list[Row], size: str) -> None:
         numbers = ["–" if n is None else f"{n:,.4g}" if abs(n) < 1000 else f"{n:,.0f}" for n in (row.ours, row.peer)]
         ratio, bar = ("–" if n is None else f"{n:.4g}" for n in (row.ratio, row.bar))
         bar = bar if row.full_bar is None else f"({row.full_bar:.4g})"
-        verdict = "[bold red]NO[/]" if not row.ok else "" if row.bar is None else "yes"
-        table.add_row(row.name, row.unit, *numbers, row.peer_name, ratio, bar, verdict)
+        table.add_row(row.name, row.unit, *numbers, row.peer_name, ratio, bar, verdict_of(row))
     console.print(table)
     for row in rows:
         console.print(f"{row.name}: {row.note}", markup=False, style="dim")

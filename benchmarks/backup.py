@@ -58,7 +58,7 @@ def backups(ground: BenchmarkContext) -> Iterator[Row]:
         found = alternate(place.ours, place.raw, ground.pairs, warm_up=ground.is_full)
         pairs, whole = ([(ours[key], raw) for ours, raw in found] for key in ("seconds", "process_seconds"))
         yield lower("backup.full_vs_pg_basebackup", "s", pairs, "pg_basebackup -D", PAIRS_RAW_MAX, place.told())
-        yield lower("backup.full_whole_process", "s", whole, "pg_basebackup -D", None, "the same with our start-up")
+        yield lower("backup.full_whole_process", "s", whole, "pg_basebackup -D", 1.0, "the same with our start-up")
         barman = alternate(place.ours_whole, place.barman, ground.repeats, warm_up=ground.is_full)
         note = "default: uploaded as it comes, neither compressed nor encrypted by it"
         yield lower("backup.full_vs_barman", "s", barman, "barman-cloud-backup", PAIRS_BARMAN_MAX, note)
@@ -116,6 +116,14 @@ class BackupTools:
     def ours_whole(self) -> float:
         """Take a full backup; return the seconds of the whole process."""
         return self._backup(BackupKind.FULL)[1]["process_seconds"]
+
+    def cpu_seconds_in(self, project: Path) -> float:
+        """Take a full backup with the code of a checkout; return the CPU seconds of its process."""
+        arguments = {"url": self._url.get_secret_value(), "store": self._store, "key": self._key}
+        before = os.times()
+        self._ground.child("backup", project=project, kind=BackupKind.FULL, **arguments)
+        after = os.times()
+        return after.children_user + after.children_system - before.children_user - before.children_system
 
     def restore(self, into: Path) -> dict[str, float]:
         """Restore the newest backup in a process of its own; return the seconds, as `ours` does."""

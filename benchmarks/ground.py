@@ -149,7 +149,9 @@ class BenchmarkContext:
         self.say(f"{rows:,} bars in one warm unit after {time.monotonic() - began:.0f} s")
         return table
 
-    def child(self, job: str, variables: Mapping[str, str] | None = None, **arguments: Any) -> dict[str, Any]:
+    def child(
+        self, job: str, variables: Mapping[str, str] | None = None, project: Path = PROJECT, **arguments: Any
+    ) -> dict[str, Any]:
         """Run one job of `child.py` in a process of its own; return what it measured, and the process's seconds."""
         began = time.monotonic()
         variables = {**(VARIABLES if job in AS_USERS_RUN_THEM else {}), **(variables or {})}
@@ -159,7 +161,7 @@ class BenchmarkContext:
             input=json.dumps(arguments),
             stdout=subprocess.PIPE,
             text=True,
-            cwd=PROJECT,
+            cwd=project,
             env={**os.environ, "GX_ANALYTICS_ENABLED": "false", **variables},
             check=False,
         )

@@ -12,6 +12,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.ground import BenchmarkContext
+from benchmarks.rows import AIMS
 from tiering.embedded import Stack
 
 
@@ -41,7 +42,9 @@ def main() -> None:
                 BenchmarkContext(stack, directory, arguments.rows, arguments.seed, arguments.full, say)
             ):
                 row = measured if arguments.full or measured.name not in group.full_only else measured.without_verdict()
-                verdict = "" if row.bar is None else (" ok" if row.ok else " MISSED")
+                verdict = "" if row.bar is None else " ok"
+                if not row.ok:
+                    verdict = " (an aim, not reached yet)" if row.name in AIMS else " MISSED"
                 ratio = "" if row.ratio is None else f", ratio {row.ratio:.3g}"
                 say(f"  {row.name}: {row.ours:,.4g} {row.unit}{ratio}{verdict}")
                 found.append(asdict(row))

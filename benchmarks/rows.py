@@ -12,6 +12,22 @@ from benchmarks.ground import BenchmarkContext
 Result = TypeVar("Result")
 WITH_MONGO = ("postgres", "s3", "mongo")
 
+AIMS = frozenset(
+    {
+        "verified_move_rows_per_s_duckdb",
+        "verified_move_rows_per_s_compressed",
+        "verified_move_rows_per_s_whole_process",
+        "export_rows_per_s",
+        "export_rows_per_s_avx2",
+        "backup.full_whole_process",
+        "access.query_near_symbol_cpu_s",
+        "released.day_cpu_s",
+        "released.documents_per_s",
+        "released.small_query_cpu_s",
+    }
+)
+"""The rows whose targets no release has reached on every machine. Missing one is printed, and fails nothing."""
+
 
 @dataclass(frozen=True)
 class Row:

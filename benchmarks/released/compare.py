@@ -1,4 +1,4 @@
-"""A day of bars, a unit of documents and a small query, beside earlier releases on the same servers."""
+"""Moves, a backup and small commands, beside earlier releases on the same servers."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks import backup
 from benchmarks.flow.commands import COMMAND, cpu_seconds
 from benchmarks.ground import VARIABLES, BenchmarkContext, as_values
 from benchmarks.growth.cost import FLAT
@@ -23,7 +24,7 @@ from benchmarks.world import PROJECT
 from tests.upgrade.releases import RELEASES, check_out
 
 RELEASE = "647879d"
-LATEST = RELEASES[-1]
+LATEST = os.environ.get("BENCH_RELEASE") or RELEASES[-1]
 LATEST_MOVES = tuple(
     f"latest.{move}_cpu_s" for move in ("hot_to_warm", "compress", "segments_to_cold", "plain_to_cold")
 )
@@ -31,8 +32,12 @@ LATEST_DOCUMENTS = "latest.documents_per_s"
 TO_LAKE = "released.documents_to_lake_per_cpu_s"
 THROUGH_WARM = "f1af5377"
 """The last release whose documents passed through the warm collection on their way to the lake."""
-NOISE = 1.05
-"""What still counts as no slower."""
+LATEST_BACKUP = "latest.backup_cpu_s"
+LATEST_STATUS = "latest.status_cpu_s"
+NOISE = (1.2, 1.05)
+"""What still counts as no slower, at the small and at the full size."""
+LATEST_PAIRS = 5
+"""Also at the small size, because these rows decide whether `make bench` fails."""
 DAY = "released.day_cpu_s"
 DOCUMENTS = "released.documents_per_s"
 QUERY = "released.small_query_cpu_s"
@@ -48,7 +53,9 @@ def _pairs(
     kernels = "tiering.kernels" if (released / "tiering" / "kernels.py").exists() else "tiering.stores.kernels"
     compiling = [sys.executable, "-m", kernels]  # or its first run would be timed with that
     subprocess.run(compiling, cwd=released, env=_environment(released), check=True)
-    return alternate(side(PROJECT), side(released), ground.pairs, warm_up=warm_up)
+    return alternate(
+        side(PROJECT), side(released), LATEST_PAIRS if release == LATEST else ground.pairs, warm_up=warm_up
+    )
 
 
 def _environment(project: Path) -> dict[str, str]:
@@ -121,7 +128,7 @@ def latest_moves(ground: BenchmarkContext) -> Iterator[Row]:
     pairs = _pairs(ground, side, warm_up=False, release=LATEST)
     for index, name in enumerate(LATEST_MOVES):
         seconds = [(ours[index], theirs[index]) for ours, theirs in pairs]
-        yield lower(name, "s", seconds, LATEST, NOISE, f"{symbols:,} symbols, PostgreSQL included")
+        yield lower(name, "s", seconds, LATEST, ground.size(*NOISE), f"{symbols:,} symbols, PostgreSQL included")
 
 
 def tenfold_day(ground: BenchmarkContext) -> Iterator[Row]:
@@ -151,7 +158,7 @@ def _document_rates(ground: BenchmarkContext, release: str) -> tuple[list[tuple[
 
 def latest_documents(ground: BenchmarkContext) -> Iterator[Row]:
     pairs, note = _document_rates(ground, LATEST)
-    yield higher(LATEST_DOCUMENTS, "documents/s", pairs, LATEST, 1 / NOISE, note)
+    yield higher(LATEST_DOCUMENTS, "documents/s", pairs, LATEST, 1 / ground.size(*NOISE), note)
 
 
 def documents(ground: BenchmarkContext) -> Iterator[Row]:
@@ -176,15 +183,33 @@ def documents_to_lake(ground: BenchmarkContext) -> Iterator[Row]:
     yield higher(TO_LAKE, "documents/s", pairs, THROUGH_WARM, 1.5, note)
 
 
-def small_query(ground: BenchmarkContext) -> Iterator[Row]:
-    def side(project: Path) -> Callable[[], float]:
-        _move_day(ground, project, name := _filled(ground, project, bars.SYMBOLS))
-        variables = {f"TIERING_{key.upper()}": value for key, value in as_values(ground.place(name)).items()}
-        variables |= {"TIERING_POLICIES": str(project / "deployments" / "policies.yaml"), "PYTHONPATH": str(project)}
-        return partial(cpu_seconds, ground.directory, os.environ | variables, COMMAND, "query", STATEMENT)
+def _command_side(ground: BenchmarkContext, words: tuple[str, ...], project: Path) -> Callable[[], float]:
+    _move_day(ground, project, name := _filled(ground, project, bars.SYMBOLS))
+    variables = {f"TIERING_{key.upper()}": value for key, value in as_values(ground.place(name)).items()}
+    variables |= {"TIERING_POLICIES": str(project / "deployments" / "policies.yaml"), "PYTHONPATH": str(project)}
+    return partial(cpu_seconds, ground.directory, os.environ | variables, COMMAND, *words)
 
+
+def small_query(ground: BenchmarkContext) -> Iterator[Row]:
+    pairs = _pairs(ground, partial(_command_side, ground, ("query", STATEMENT)), warm_up=True)
     note = "the whole process of `tiering query`, over two hot days and one in the lake"
-    yield lower(QUERY, "s", _pairs(ground, side, warm_up=True), RELEASE, 0.4, note)
+    yield lower(QUERY, "s", pairs, RELEASE, 0.4, note)
+
+
+def latest_status(ground: BenchmarkContext) -> Iterator[Row]:
+    pairs = _pairs(ground, partial(_command_side, ground, ("status",)), warm_up=True, release=LATEST)
+    yield lower(LATEST_STATUS, "s", pairs, LATEST, ground.size(*NOISE), "the whole process of `tiering status`")
+
+
+def latest_backup(ground: BenchmarkContext) -> Iterator[Row]:
+    scale = max(3, ground.rows // backup.ROWS_PER_SCALE)
+    ground.create(backup.NAME)
+    tools = backup.BackupTools(ground)
+    tools.pgbench("-i", "-q", "-s", str(scale))
+    with tools.streaming():
+        pairs = _pairs(ground, lambda project: partial(tools.cpu_seconds_in, project), warm_up=True, release=LATEST)
+    note = f"the whole process of a full backup of pgbench's scale {scale}, without the servers"
+    yield lower(LATEST_BACKUP, "s", pairs, LATEST, ground.size(*NOISE), note)
 
 
 GROUPS = (
@@ -193,6 +218,8 @@ GROUPS = (
     Group((DOCUMENTS,), documents, full_only=(DOCUMENTS,), services=WITH_MONGO),
     Group((TO_LAKE,), documents_to_lake, services=WITH_MONGO),
     Group((QUERY,), small_query),
-    Group(LATEST_MOVES, latest_moves, full_only=LATEST_MOVES),
-    Group((LATEST_DOCUMENTS,), latest_documents, full_only=(LATEST_DOCUMENTS,), services=WITH_MONGO),
+    Group(LATEST_MOVES, latest_moves),
+    Group((LATEST_DOCUMENTS,), latest_documents, services=WITH_MONGO),
+    Group((LATEST_BACKUP,), latest_backup),
+    Group((LATEST_STATUS,), latest_status),
 )

@@ -137,3 +137,16 @@ def test_each_benchmark_is_in_the_module_where_its_process_looks_for_it():
 
     for group in GROUPS:
         assert group in sys.modules[group.run.__module__].GROUPS, group.names
+
+
+def test_bench_fails_for_a_regression_and_only_prints_an_aim(capsys):
+    from benchmarks.__main__ import GROUPS, conclude
+    from benchmarks.rows import AIMS, lower
+
+    aim = lower("backup.full_whole_process", "s", [(1.3, 1.0)], "a peer", 1.0, "")
+    regression = lower("latest.backup_cpu_s", "s", [(1.3, 1.0)], "a release", 1.05, "")
+    assert conclude([], [aim], "full") == 0
+    assert "aims not reached yet: backup.full_whole_process" in "".join(capsys.readouterr())
+    assert conclude([], [aim, regression], "full") == 3
+    assert not AIMS - {name for group in GROUPS for name in group.names}
+    assert not [name for group in GROUPS for name in group.full_only if name.startswith("latest.")]
