@@ -11,7 +11,11 @@ from tests.ingest.files.parsing import read
 from tests.support.setups.few_datasets import FewDatasets
 from tiering.context import reuse_stores
 from tiering.errors import SchemaMismatch
+from tiering.ingest.files.api import validate_file
 from tiering.ingest.files.plan.columns import ColumnOptions, match_columns
+from tiering.ingest.files.plan.times import ZONED
+from tiering.ingest.files.plan.values import Notation
+from tiering.ingest.files.reading import LoadTarget
 
 STATEMENTS = "financial_statements"
 INDICATORS = "technical_indicators"
@@ -98,6 +102,23 @@ def test_the_local_times_of_a_vendor_need_a_zone(bars):
 def test_times_that_are_in_utc_need_no_zone(bars, name, market):
     (row,) = bars(f"{name},Close\n2024-03-04 01:30,1\n", f"symbol=A market={market} timeframe=1m source=x")
     assert row["ts"] == PUBLISHED_AT
+
+
+@pytest.mark.parametrize(
+    ("text", "pg_type", "zone"),
+    [
+        ("2024-03-04", ZONED, ""),
+        ("2024-03-04 00:00:00", ZONED, ""),
+        ("1709515800", ZONED, ""),
+        ("2024-03-04 01:30", "timestamp without time zone", ""),
+        ("2024-03-04 01:30", ZONED, "UTC"),
+    ],
+)
+def test_no_zone_is_asked_for_where_it_is_known_or_does_not_matter(tmp_path, text, pg_type, zone):
+    (tmp_path / "a.csv").write_text(f"Datetime,symbol\n{text},A\n")
+    target = LoadTarget("events", "ts", (("ts", pg_type, True), ("symbol", "text", True)), zone=zone)
+    (table,) = validate_file(tmp_path / "a.csv", target, ColumnOptions({}), Notation())
+    assert table.summary.rows == 1
 
 
 @pytest.mark.parametrize("ignored", ["*", "bid,ask"])

@@ -125,13 +125,14 @@ def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
         cause = "it is `append_only`, so no key tells which rows it already has"
         raise errors.BadArgument("load into", dataset.name, cause, f"Use COPY into {dataset.table}.")
     if dataset.hot == "s3":
-        hint = f"Upload them to the files bucket, under {dataset.prefix}."
+        hint = f"Use `tiering files put {dataset.name} FILE`."
         raise errors.BadArgument("load into", dataset.name, "it has whole files instead of rows", hint)
     require_definition(stores, dataset)
     if dataset.hot == "mongodb":
         if dataset.time_format is TimeFormat.OBJECT_ID:
             raise errors.BadArgument("load into", dataset.name, "its times are ObjectIds", "Use mongoimport.")
-        return LoadTarget(dataset.name, dataset.time_column, declared_columns(dataset), paths=field_paths(dataset))
+        fields = declared_columns(dataset)
+        return LoadTarget(dataset.name, dataset.time_column, fields, paths=field_paths(dataset), zone=dataset.time_zone)
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
     with suppress(errors.PolicyError):  # a broken suite stops moves, not loads

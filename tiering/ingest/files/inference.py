@@ -23,7 +23,7 @@ from tiering.ingest.files.plan import clocks, dates, numbers, timeframes, times,
 from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, normalise_header
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.questions import Question, refuse_open_questions, suggest_zone
-from tiering.ingest.files.plan.zones import LOCAL_BY_DEFAULT, parse_zone
+from tiering.ingest.files.plan.zones import LOCAL_BY_DEFAULT, UTC_NAMES, parse_zone
 from tiering.ingest.files.reading import LoadTarget, TableReader
 from tiering.ingest.files.scaling import with_units
 from tiering.ingest.files.sheet import Batch, Sheet
@@ -222,7 +222,9 @@ def _check_zone(reader: TableReader, sample: Batch) -> list[Question]:
     texts = reader.read_texts(field, sample[1])
     names, groups = reader.read_names(*sample, values.ParseProblems())
     is_crypto = "market" in names and pc.utf8_upper(names["market"]).unique().to_pylist() == ["CRYPTO"]
-    is_open = not (reader.notation.zone or is_crypto or _is_utc_by_default(reader, field))
+    is_open = not (
+        reader.notation.zone or is_crypto or reader.target.zone in UTC_NAMES or _is_utc_by_default(reader, field)
+    )
     findings: dict[str, None] = {}
     for bars, mask in groups:
         for text in (texts if mask is None else texts.filter(mask)).drop_null().unique().to_pylist():
@@ -252,5 +254,5 @@ def _is_utc_by_default(reader: TableReader, field: ColumnInput) -> bool:
 
 def _ask_for_zone(reader: TableReader, sample: Batch, example: str, market: str) -> Question:
     first_row = [column[0].as_py() or "" for column in sample[1].columns if column.type == pa.string()]
-    zone = suggest_zone(market, [*reader.layout.header, *first_row])
+    zone = reader.target.zone or suggest_zone(market, [*reader.layout.header, *first_row])
     return Question(f"nothing shows the time zone of {example}", ["--zone", zone], "For times in UTC, use --zone UTC.")

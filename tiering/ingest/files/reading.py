@@ -39,6 +39,7 @@ class LoadTarget:
 
     Attributes:
         paths: for a collection, column → its path in a document.
+        zone: for a collection, the `time_zone` of its policy.
     """
 
     name: str
@@ -46,6 +47,7 @@ class LoadTarget:
     table: TableColumns
     expectations: tuple[Expectation, ...] = ()
     paths: Mapping[str, str] = field(default_factory=dict)
+    zone: str = ""
 
     @property
     def is_collection(self) -> bool:

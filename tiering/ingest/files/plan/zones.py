@@ -25,6 +25,8 @@ EXCHANGES = {
 LOCAL_BY_DEFAULT = ("CN",)
 """Markets whose naive timestamps default to exchange time. All others default to UTC."""
 
+UTC_NAMES = ("UTC", "Etc/UTC", "GMT", "Etc/GMT")
+
 AMBIGUOUS = {
     "CST": {"+08:00": "China Standard Time", "-06:00": "Central Standard Time of North America"},
     "IST": {"+05:30": "India Standard Time", "+02:00": "Israel Standard Time"},
