@@ -6,6 +6,7 @@
 # A unit's age is the calendar time, in UTC, from its end to the dataset's newest row (by time_column), or to the
 # current time if that is earlier. `6m` and `6mo` both mean six months; minutes are not accepted. `–` means never.
 # The ages must be in this order: hot_to_warm <= compression <= warm_to_cold <= retention.
+# `retention: never` keeps data indefinitely.
 
 market_data: {hot_to_warm: 7d, warm_to_cold: 2y, compression: 7d, retention: 10y}
 news_data: {hot_to_warm: 1d, warm_to_cold: 6m, compression: –, retention: 5y}
@@ -66,7 +67,7 @@ regions:
 # rpo: the period of most recent writes that may be lost.
 disaster_recovery:
   detection: 60s  # time until a missing heartbeat, of the stores or of Prefect, raises an alarm
-  probe: 1s  # time within which a component must answer a test query
+  probe: 1s  # only for performance_degradation: time within which the replica must answer a test query
   tiers:
     1: {components: [redis, postgresql_primary, trading_api], rto: 15min, rpo: 1min}
     2: {components: [mongodb, analytics_api, user_interface], rto: 1h, rpo: 15min}

@@ -6,18 +6,21 @@ divergence starts `reconcile`, which acts only after a harmless failover.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from prefect.events import emit_event
 
 from deployments.runs import start_run
 from tiering.model.text import one_line
-from tiering.monitor.plan import BY_NAME, AlertStates, Notification
+from tiering.monitor.plan import BY_NAME, AlertRule, AlertStates, Notification
 
 REPLICATION = "replication/all"
 RECONCILE = "reconcile/all"
 
 
-def emit_alert_events(notification: Notification, states: AlertStates) -> None:
+def emit_alert_events(notification: Notification, states: AlertStates, rules: Sequence[AlertRule] = ()) -> None:
     """Emit `tiering.alert.firing` for each alert that has fired, and `tiering.alert.resolved` for each resolved one."""
+    rule_by_name = BY_NAME | {rule.name: rule for rule in rules}  # the policy may change a severity
     for event, keys in (
         ("tiering.alert.firing", notification.firing),
         ("tiering.alert.resolved", notification.resolved),
@@ -26,7 +29,7 @@ def emit_alert_events(notification: Notification, states: AlertStates) -> None:
             resource = {
                 "prefect.resource.id": f"tiering.alert.{name}",
                 "prefect.resource.name": name,
-                "tiering.severity": str(BY_NAME[name].severity),
+                "tiering.severity": str(rule_by_name[name].severity),
                 "tiering.of": one_line(subject),
             }
             value = states[name, subject].value if (name, subject) in states else None

@@ -49,9 +49,10 @@ def make_service(name: str, log: Reporter) -> Service:
             return HeartbeatService(log)
         case "monitor":
             from deployments.runtime.events import emit_alert_events
+            from tiering.monitor import load_alert_rules
             from tiering.monitor.api import Monitor
 
-            return Monitor(log, also=emit_alert_events)
+            return Monitor(log, also=partial(emit_alert_events, rules=load_alert_rules()))
         case "mirror":
             from tiering.regions import MirrorService
 

@@ -17,7 +17,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: The p95 query latency is above one second.
+      summary: The p95 query latency is high.
       description: 'Check for blocked queries: `SELECT pid, pg_blocking_pids(pid), query FROM pg_stat_activity`.'
       runbook: docs/runbooks/alerts.md#queriesslow
   - alert: ReplicationLags
@@ -26,7 +26,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: A replica or the WAL archiver, `tiering`, is more than a minute behind.
+      summary: A replica or the WAL archiver, `tiering`, is far behind.
       description: 'Check that it is running and has disk space. Backups need the primary''s slot `tiering`: never drop that.'
       runbook: docs/runbooks/alerts.md#replicationlags
   - alert: SlotUnreachable
@@ -53,7 +53,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: More than 5% of calls fail.
+      summary: Too many calls fail.
       description: '`tiering health` shows which store is unreachable; then see docs/runbooks/server-down.md.'
       runbook: docs/runbooks/alerts.md#errorratehigh
   - alert: StoreSilent
@@ -267,7 +267,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: A disk is more than 80% full.
+      summary: A disk is filling up.
       description: 'Find out what is growing: docs/runbooks/full-disk-or-bucket.md.'
       runbook: docs/runbooks/alerts.md#storagefills
   - alert: ConnectionPoolFills
@@ -285,7 +285,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: More than ten queries a minute take over a second.
+      summary: Many queries take over a second.
       description: Check for blocked queries, as for QueriesSlow.
       runbook: docs/runbooks/alerts.md#slowqueries
   - alert: CacheMemoryFills

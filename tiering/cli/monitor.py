@@ -168,9 +168,10 @@ def write_rules(as_json: Json = False) -> None:
     Examples:
         tiering alerts rules > alerts.yaml
     """
+    from tiering.monitor import load_alert_rules
     from tiering.monitor.plan import write_rules
 
-    text = write_rules()
+    text = write_rules(load_alert_rules())
     output.emit_text({"rules": text}, as_json, text.rstrip())
 
 
@@ -181,7 +182,8 @@ def write_dashboard(as_json: Json = False) -> None:
     Examples:
         tiering alerts dashboard > tiering.json
     """
+    from tiering.monitor import load_alert_rules
     from tiering.monitor.plan import write_dashboard
 
-    text = write_dashboard()
+    text = write_dashboard(load_alert_rules())
     output.emit_text({"dashboard": text}, as_json, text.rstrip())

@@ -7,4 +7,5 @@ from .running_cost import collect_running_cost as collect_running_cost
 from .schedules import read_pause_causes as read_pause_causes
 from .silencing import describe_alerts as describe_alerts
 from .silencing import silence_alert as silence_alert
+from .thresholds import load_alert_rules as load_alert_rules
 from .watchdog import ProgressWatchdog as ProgressWatchdog

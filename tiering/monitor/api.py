@@ -52,6 +52,7 @@ from tiering.monitor.stores.collectors import (
     collect_mongo,
     collect_postgres,
 )
+from tiering.monitor.thresholds import load_alert_rules
 from tiering.monitor.web import MonitorServer
 from tiering.policy import trading_names
 from tiering.process.service import Reporter, Service
@@ -250,6 +251,7 @@ class Monitor(Service):
                 answer_seconds,
                 settings.monitor_file,
                 self._marker.touched_at(),
+                load_alert_rules(settings.policies),
             )
             yield self._poller
             self._poller.save()

@@ -11,6 +11,7 @@ from tiering.monitor.api import open_targets
 from tiering.monitor.plan.alerts import BY_NAME
 from tiering.monitor.plan.metrics import METRICS, format_metric
 from tiering.monitor.polling import Poller
+from tiering.monitor.thresholds import load_alert_rules
 from tiering.settings import Settings
 
 BETWEEN_SECONDS = 1.0
@@ -50,7 +51,7 @@ class HealthReport:
 def check_health(settings: Settings) -> HealthReport:
     """Poll every store, and compare its metrics with the thresholds of the alerts."""
     with open_targets(settings, BETWEEN_SECONDS) as targets:
-        poller = Poller(targets, answer_seconds=ANSWER_SECONDS)
+        poller = Poller(targets, answer_seconds=ANSWER_SECONDS, rules=load_alert_rules(settings.policies))
         poller.poll()
         time.sleep(BETWEEN_SECONDS)  # rates need two samples
         poller.poll()

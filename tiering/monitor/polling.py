@@ -112,6 +112,7 @@ class Poller:
         answer_seconds: how long a poll waits for the stores; a later response counts in the next poll.
         file: where the state is saved across restarts.
         killed_at: when the previous monitor was last running, if it was not stopped cleanly.
+        rules: the alerts, with the policy's thresholds.
     """
 
     def __init__(
@@ -123,6 +124,7 @@ class Poller:
         answer_seconds: float = ANSWER_SECONDS,
         file: Path | None = None,
         killed_at: datetime | None = None,
+        rules: Sequence[alerts.AlertRule] = alerts.ALERTS,
     ) -> None:
         self._targets = targets
         self._on_notification = on_notification
@@ -141,7 +143,7 @@ class Poller:
         self._saved_at = time.monotonic()
         now = time.time()
         states, self._sent = record.load_state(file, self.history, now) if file else ({}, notices.SentNotifications())
-        self.state = MonitorState(now, {}, states, {}, {}, has_channels)
+        self.state = MonitorState(now, {}, states, {}, {}, has_channels, rules=rules)
         self.lock = threading.Lock()
         """Held while the state and the history change."""
 
@@ -176,9 +178,11 @@ class Poller:
             self._probes.add(now, {series: value for series, value in values.items() if series.name == PROBE})
             values |= self._latencies(now)
             self.history.add(now, values)
-            states = alerts.evaluate_rules(old_states, values, now, is_complete)
+            states = alerts.evaluate_rules(old_states, values, now, is_complete, self.state.rules)
             states = {**states, **causes.outage_alerts(silent_servers, now)}
-            self.state = MonitorState(now, values, states, silenced, silent, self.state.has_channels, rights, details)
+            self.state = MonitorState(
+                now, values, states, silenced, silent, self.state.has_channels, rights, details, self.state.rules
+            )
         notified = {series for sample in samples for series in sample.notified}
         held_keys = {key for key in states if alerts.series_of(key) in notified}
         held_keys |= self._unevaluable_alerts(values, is_complete) | self._explained_alerts()

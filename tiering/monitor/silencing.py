@@ -8,8 +8,9 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.monitor.plan import metrics
-from tiering.monitor.plan.alerts import ALERTS, BY_NAME, AlertRule
+from tiering.monitor.plan.alerts import BY_NAME, AlertRule
 from tiering.monitor.plan.causes import OUTAGE_SECONDS
+from tiering.monitor.thresholds import load_alert_rules
 from tiering.policy.spans import add_span, parse_span
 from tiering.settings import load_settings
 from tiering.stores.ledger.silences import list_silences, put_silence
@@ -32,7 +33,7 @@ def describe_alerts() -> list[AlertDescription]:
     with closing(Postgres(load_settings().warm_pg_url, "silences")) as ledger:
         silences = list_silences(ledger)
     descriptions = []
-    for alert in ALERTS:
+    for alert in load_alert_rules():
         until, reason = silences.get(alert.name, (None, ""))
         descriptions.append(AlertDescription(alert.name, str(alert.severity), _format_condition(alert), until, reason))
     return descriptions

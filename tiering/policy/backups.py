@@ -23,6 +23,7 @@ from tiering.model.backup import (
 from tiering.policy.occurrences import daily_times, find_next_and_previous, find_pauses, sample_starts
 from tiering.policy.reader import PolicyKey, read_sections
 from tiering.policy.schedules import FORMS_HINT, read_schedule
+from tiering.policy.spellings import reject_backup_spelling
 
 SECTION = "backup_strategy"
 LOG = "log"
@@ -139,6 +140,7 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
 
 
 def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
+    reject_backup_spelling(store, body, at)
     kinds = KINDS[store]
     keys = [*kinds, RETENTION, *([LOG] if store in LOG_STORES else []), TEST_RESTORE]
     fields = at.read_mapping(body, [*keys, METHOD, *PGBACKREST_KEYS] if store is StoreName.POSTGRESQL else keys)

@@ -24,6 +24,7 @@ from tiering.errors import PolicyError
 from tiering.model import Policy, Span
 from tiering.policy.reader import PolicyKey
 from tiering.policy.spans import is_never_longer
+from tiering.policy.spellings import SECTION_HINTS
 
 STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
 """In the order of the short form, `7d/2y/7d/10y`."""
@@ -52,7 +53,8 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
             continue
         if not _has_ages(body):
             advice = _suggest_section(name, sections, 0.6) or f"Sections: {', '.join(sections)}."
-            raise (at / name).error("unknown key", f"{advice} A data class has ages, such as {_EXAMPLE}.")
+            hint = SECTION_HINTS.get(name) or f"{advice} A data class has ages, such as {_EXAMPLE}."
+            raise (at / name).error("unknown key", hint)
         _check_name(name, class_by_deployment, at / name)
         class_by_deployment[deployment_name(name)] = name
         try:
@@ -101,6 +103,7 @@ def _read_policy(name: str, body: object, at: PolicyKey) -> Policy:
             raise at.error(f"the short form has {len(STAGES)} parts: {'/'.join(STAGES)}", "For example 7d/2y/–/10y.")
         body = dict(zip(STAGES, parts, strict=True))
     policy = Policy(name=name, **(dict.fromkeys(STAGES) | read_ages(body, at)))
+    require_retention(policy, body, at)
     check_stages(policy, at)
     return policy
 
@@ -116,13 +119,19 @@ def read_ages(body: object, at: PolicyKey) -> dict[str, Span | None]:
     return ages
 
 
+def require_retention(policy: Policy, ages: object, at: PolicyKey) -> None:
+    """Require a retention, or the word `never` in the `ages` as written. A blank or a dash may be an oversight."""
+    is_unlimited = isinstance(ages, dict) and str(ages.get("retention")).strip().lower() == "never"
+    if policy.retention is None and not is_unlimited:
+        hint = "For example `retention: 10y`, or `retention: never` to keep the data indefinitely."
+        raise (at / "retention").error("missing: every data class needs a retention", hint)
+
+
 def check_stages(policy: Policy, at: PolicyKey, *, expires: bool = True) -> None:
-    """Require ages that are in order, and a retention exactly if the data `expires`."""
+    """Require ages that are in order, and no retention unless the data `expires`."""
     if policy.retention and not expires:
         hint = "Write overrides: {retention: –}. `tiering delete` removes originals that you no longer need."
         raise (at / "retention").error("originals cannot expire: they are the only copy of trimmed documents", hint)
-    if policy.retention is None and expires:
-        raise (at / "retention").error("missing: every data class needs a retention", "For example retention: 10y.")
     stage_ages = [(stage, age) for stage in IN_TIME_ORDER if (age := getattr(policy, stage)) is not None]
     for (early, early_age), (late, late_age) in zip(stage_ages, stage_ages[1:], strict=False):
         if not is_never_longer(early_age, late_age):

@@ -80,8 +80,9 @@ def _lint_movement(policy: PolicyFile) -> Iterator[LintFinding]:
 def _stays_hot_warning(dataset: Dataset) -> LintFinding:
     ages = dataset.policy
     later_stages = [stage for stage in ("compression", "retention") if getattr(ages, stage)]
-    stage_names = ", ".join(later_stages)
-    text = f"it never leaves the hot tier; without hot_to_warm or warm_to_cold, these have no effect: {stage_names}"
+    text = "it never leaves the hot tier"
+    if later_stages:
+        text += f"; without hot_to_warm or warm_to_cold, these have no effect: {', '.join(later_stages)}"
     remedy = f"Set one in the class {ages.name} or in `overrides`. If it should stay, write `state: state`."
     return LintFinding(LintSeverity.WARNING, f"datasets.{dataset.name}", "stays_hot", text, remedy)
 

@@ -29,10 +29,10 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
-from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, trading_names, usage
+from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, thresholds, trading_names, usage
 from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, read_run_budget
 from tiering.policy.children import read_datasets
-from tiering.policy.classes import check_stages, read_ages, read_classes
+from tiering.policy.classes import check_stages, read_ages, read_classes, require_retention
 from tiering.policy.field_kinds import FIELD_KINDS
 from tiering.policy.key_times import SNOWFLAKE_KEYS, with_key_time
 from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING
@@ -51,6 +51,7 @@ _READERS = {
     recovery.SECTION: recovery.read_objectives,
     scaling.SECTION: scaling.read_scaling,
     schedules.SECTION: schedules.read_schedules,
+    thresholds.SECTION: thresholds.read_thresholds,
 }
 """Sections that are validated here but are not part of `Policies`."""
 
@@ -132,8 +133,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
                 hint += " For a table that has no key, write `append_only: true`."
             raise (at / key).error("missing", hint)
     policy = classes[(at / "class").read_choice(fields["class"], classes, "data class")]
-    policy = replace(policy, **read_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
-    check_stages(policy, at / "overrides", expires=dataset_traits(name, fields.get("key")).expires)
+    policy = _with_overrides(policy, fields, at, expires=dataset_traits(name, fields.get("key")).expires)
     suite, suite_file = read_suite_key(fields.get("suite", "default"), at / "suite")
     store = "mongodb" if "collection" in fields else STORES[0]
     fields = _with_time_path(fields)
@@ -181,6 +181,18 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         rule = read_tenant_retention(fields["tenant_retention"], dataset, at / "tenant_retention")
         dataset = replace(dataset, tenant_retention=rule)
     return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
+
+
+def _with_overrides(data_class: Policy, fields: dict[str, Any], at: PolicyKey, *, expires: bool) -> Policy:
+    overrides = fields.get("overrides") or {}
+    policy = replace(data_class, **read_ages(overrides, at / "overrides"))  # type: ignore[arg-type]
+    if expires and data_class.retention:
+        require_retention(policy, overrides, at / "overrides")
+    if expires and policy.retention is None and fields.get("lock") is True:
+        hint = "Write a long retention, such as 100y, or remove `lock`. Nobody can shorten a lock."
+        raise (at / "lock").error("an object lock needs an end date, and the retention is `never`", hint)
+    check_stages(policy, at / "overrides", expires=expires)
+    return policy
 
 
 def _with_time_path(fields: dict[str, Any]) -> dict[str, Any]:

@@ -18,7 +18,6 @@ from tiering.monitor.pages.charts import cost_chart, metric_chart
 from tiering.monitor.pages.rendering import render
 from tiering.monitor.pages.sources import CollectedValue, PageSources, UnitRow
 from tiering.monitor.plan import attention
-from tiering.monitor.plan.alerts import ALERTS
 from tiering.monitor.plan.attention import CHECK_SERVERS, CRITICAL, AttentionItem
 from tiering.monitor.plan.cost import forecast_costs
 from tiering.monitor.plan.data_map import TIERS
@@ -149,7 +148,7 @@ class MonitorSite:
         cards = []
         for metric in METRICS:
             if series := [key for key in lines if key.name == metric.name]:
-                alerts = [alert for alert in ALERTS if alert.metric == metric.name]
+                alerts = [alert for alert in state.rules if alert.metric == metric.name]
                 limit = alerts[0].limit if alerts else None
                 chart = metric_chart(metric, [lines[key] for key in series], limit, begin, state.now)
                 cards.append({"metric": metric, "series": series, "alerts": alerts, "chart": chart})

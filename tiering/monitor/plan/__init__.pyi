@@ -1,4 +1,5 @@
 from .alerts import BY_NAME as BY_NAME
+from .alerts import AlertRule as AlertRule
 from .alerts import AlertStates as AlertStates
 from .attention import data_issues as data_issues
 from .dashboard import write_dashboard as write_dashboard

@@ -6,11 +6,12 @@ apply for GAP_SECONDS; after that, StoreSilent fires instead.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from tiering.model.watched import Series
+from tiering.policy.thresholds import AlertThreshold
 
 GAP_SECONDS = 300.0
 """The same as the lookback delta of Prometheus."""
@@ -66,10 +67,10 @@ ALERTS = (
           "If Redis was restarted, refill it with `tiering warm --any-day`.", is_below=True,
           traffic=("cache_reads_per_second", 1.0)),
     AlertRule("QueriesSlow", "query_execution_time_p95", 1.0, 300, AlertSeverity.CRITICAL,
-          "The p95 query latency is above one second.",
+          "The p95 query latency is high.",
           "Check for blocked queries: `SELECT pid, pg_blocking_pids(pid), query FROM pg_stat_activity`."),
     AlertRule("ReplicationLags", "replication_lag", 60.0, 60, AlertSeverity.CRITICAL,
-          "A replica or the WAL archiver, `tiering`, is more than a minute behind.",
+          "A replica or the WAL archiver, `tiering`, is far behind.",
           "Check that it is running and has disk space. Backups need the primary's slot `tiering`: never drop that."),
     AlertRule("SlotUnreachable", "unreachable_slots", 0.0, 600, AlertSeverity.WARNING,
           "The WAL archiver cannot look after its replication slot on a member of the cluster.",
@@ -78,7 +79,7 @@ ALERTS = (
           "The replication lag to another region exceeds the RPO.",
           "`tiering regions` shows the store and whether it can take over; see docs/runbooks/alerts.md."),
     AlertRule("ErrorRateHigh", "error_rate", 0.05, 120, AlertSeverity.CRITICAL,
-          "More than 5% of calls fail.",
+          "Too many calls fail.",
           "`tiering health` shows which store is unreachable; then see docs/runbooks/server-down.md.",
           traffic=("throughput_requests_per_second", 0.2)),
     AlertRule("StoreSilent", "silence", 300.0, 0, AlertSeverity.CRITICAL,
@@ -159,20 +160,30 @@ ALERTS = (
           "The daily bars of TradingAgents-CN lack the previous trading day.",
           "Check the platform's sync job and its vendor's token, unless FollowLags fires too.", repeat_seconds=DAY),
     AlertRule("StorageFills", "storage_utilization", 0.8, 600, AlertSeverity.WARNING,
-          "A disk is more than 80% full.",
+          "A disk is filling up.",
           "Find out what is growing: docs/runbooks/full-disk-or-bucket.md.", repeat_seconds=DAY),
     AlertRule("ConnectionPoolFills", "connection_pool_utilization", 0.7, 300, AlertSeverity.WARNING,
           "A database has few connections left.",
           "Terminate `idle in transaction` sessions: `SELECT pid, application_name, state FROM pg_stat_activity`.",
           repeat_seconds=DAY),
     AlertRule("SlowQueries", "slow_query_count", 10.0, 180, AlertSeverity.WARNING,
-          "More than ten queries a minute take over a second.",
+          "Many queries take over a second.",
           "Check for blocked queries, as for QueriesSlow.", repeat_seconds=DAY),
     AlertRule("CacheMemoryFills", "cache_memory_utilization", 0.85, 600, AlertSeverity.WARNING,
           "Redis has little memory left.",
           "A full cache is normal: act only if the hit ratio also falls.", repeat_seconds=WEEK),
 )  # fmt: skip
 BY_NAME = {alert.name: alert for alert in ALERTS}
+"""The rules with their default thresholds and severities, which the policy may change."""
+
+
+def with_thresholds(thresholds: Mapping[str, AlertThreshold]) -> tuple[AlertRule, ...]:
+    """Return all rules, with a policy's thresholds and severities for the metrics that it names."""
+    rules = []
+    for alert in ALERTS:
+        threshold = thresholds.get(alert.metric, AlertThreshold(alert.limit, alert.severity))
+        rules.append(replace(alert, limit=threshold.limit, severity=AlertSeverity(threshold.severity)))
+    return tuple(rules)
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,14 +226,18 @@ def series_of(key: Key) -> Series:
 
 
 def evaluate_rules(
-    before: AlertStates, values: Mapping[Series, float], now: float, is_complete: bool = False
+    before: AlertStates,
+    values: Mapping[Series, float],
+    now: float,
+    is_complete: bool = False,
+    rules: Sequence[AlertRule] = ALERTS,
 ) -> AlertStates:
     """Evaluate all rules against the values of a poll at `now` (in seconds), and return the new states.
 
     With `is_complete`, every store has responded, so a missing series has ended instead of being unknown.
     """
     states = {}
-    for alert in ALERTS:
+    for alert in rules:
         for series, value in values.items():
             if series.name == alert.metric and _condition_holds(alert, value, values):
                 earlier = before.get((alert.name, series.of))

@@ -52,7 +52,7 @@ def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
     """Report firing alerts, unreachable stores, and what keeps the monitor from doing its job."""
     by_remedy = groupby(firing_keys(state.alerts), key=lambda key: (key[0], BY_NAME[key[0]].remedy_for(key[1])))
     for (name, remedy), grouped in by_remedy:
-        alert = BY_NAME[name]
+        alert = next(rule for rule in state.rules if rule.name == name)
         keys = list(grouped)
         duration = format_seconds(max(1.0, *(state.now - state.alerts[key].since for key in keys)))
         silenced = ", silenced" if state.silenced.get(name, 0.0) > state.now else ""

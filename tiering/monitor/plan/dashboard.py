@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
-from tiering.monitor.plan.alerts import ALERTS
+from tiering.monitor.plan.alerts import ALERTS, AlertRule
 from tiering.monitor.plan.metrics import METRICS, MetricDefinition
 
 COLUMNS = 3
@@ -14,10 +15,10 @@ UNITS = {"share": "percentunit", "seconds": "s", "bytes": "bytes", "per second":
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 
 
-def write_dashboard() -> str:
+def write_dashboard(alerts: Sequence[AlertRule] = ALERTS) -> str:
     """Return the dashboard as JSON that Grafana can import or provision."""
     firing = _panel(0, "firing alerts", "Empty if none.", "tiering_alert == 1", "{{alert}} {{of}}", "short", None)
-    panels = [firing, *(_panel_of(position, metric) for position, metric in enumerate(METRICS, 1))]
+    panels = [firing, *(_panel_of(position, metric, alerts) for position, metric in enumerate(METRICS, 1))]
     variable = {"name": "datasource", "type": "datasource", "query": "prometheus", "label": "Prometheus"}
     document = {
         "uid": "tiering",
@@ -33,8 +34,8 @@ def write_dashboard() -> str:
     return json.dumps(document, indent=1) + "\n"
 
 
-def _panel_of(position: int, metric: MetricDefinition) -> dict[str, Any]:
-    limit = next((alert.limit for alert in ALERTS if alert.metric == metric.name), None)
+def _panel_of(position: int, metric: MetricDefinition, alerts: Sequence[AlertRule]) -> dict[str, Any]:
+    limit = next((alert.limit for alert in alerts if alert.metric == metric.name), None)
     legend = f"{{{{{metric.of}}}}}" if metric.of else metric.name.replace("_", " ")
     unit = "Bps" if metric.name == "storage_throughput" else UNITS[metric.unit]
     title = metric.name.replace("_", " ")

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tiering.model.watched import MissingRight, Series
-from tiering.monitor.plan.alerts import AlertStates
+from tiering.monitor.plan.alerts import ALERTS, AlertRule, AlertStates
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +19,7 @@ class MonitorState:
         silent: for each unreachable store, the seconds since it last responded.
         has_channels: whether notifications go anywhere besides the log.
         details: see `Sample`.
+        rules: the alerts, with the policy's thresholds.
     """
 
     now: float
@@ -29,3 +30,4 @@ class MonitorState:
     has_channels: bool
     missing_rights: Sequence[MissingRight] = ()
     details: Mapping[Series, str] = field(default_factory=dict)
+    rules: Sequence[AlertRule] = ALERTS
