@@ -105,6 +105,8 @@ EXCEPTIONS = {
         "tiering/tradingagents/originals/retention.py",
         "discard_unused",
     ): "unused for longer than any backup is kept",
+    ("destroys", "tiering/tradingagents/seed/removal.py", "_remove_tiered_rows"): "calls deletion, which has a trash",
+    ("destroys", "tiering/tradingagents/seed/removal.py", "_remove_state_rows"): "samples that can be generated again",
     ("destroys", "tiering/access/client.py", "delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/access/write/deleting.py", "run_delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/lifecycle/tables/stored_rows.py", "_empty_unit_table"): "its own temporary table",

@@ -75,7 +75,8 @@ def install_history(stores: Stores, *, is_small: bool) -> None:
     now = datetime.now(UTC)
     demo_data.install(stores, now)
     if is_small:
-        history.seed(stores, now, history.SeedScale(symbols=3, days=1))
+        for data_class in stores.policies.classes:
+            history.seed(stores, now, history.SeedScale(symbols=3, days=1), data_class=data_class.name)
     else:
         demo_data.seed(stores, now)
 

@@ -77,8 +77,8 @@ def test_full_lifecycle_through_commands(run: Run, tmp_path: Path) -> None:
     seeded = document(run("seed", "--symbols", "2", "--days", "1", "--at", AT, "--json"))
     moving = [d.name for d in parse_policies(POLICIES.read_text(), "p").datasets if d.state == "moves"]
     assert {s["dataset"]: s["rows"] > 0 for s in seeded["seeded"]} == {
-        name: True for name in moving if name not in ("index_bars", "originals", "performance_metrics")
-    }, "index bars and metrics come from files, and originals from the platform"
+        name: True for name in moving if name not in ("index_bars", "originals", "performance_metrics", "audit_log")
+    }, "index bars and metrics come from files, originals from the platform, and the audit log would be locked"
     planned = document(run("plan", "--dataset", "market_bars", "--at", AT, "--json"))
     assert {m["transition"] for m in planned["plans"][0]["moves"]} == {"hot-to-warm"}
     count = "SELECT count(*) AS n FROM market_bars"

@@ -34,7 +34,7 @@ EXCUSED = {
             "deployments/runtime/engine.py": ("warn_slow_start_once",),
             "deployments/pool.py": ("",),
             "deployments/runtime/restart.py": ("log_to_stderr",),
-            "tiering/tradingagents/seed/api.py": ("_load_unit",),
+            "tiering/tradingagents/seed/api.py": ("copy_rows",),
         },
         "typed, for this system's own readers": {
             "tiering/access/read/arrow_results.py": ("to_ipc_stream",),

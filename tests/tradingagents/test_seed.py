@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from decimal import Decimal
 
 import pytest
@@ -61,14 +61,14 @@ def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: Installed
 @pytest.mark.slow
 @pytest.mark.parametrize("data_class", ["news_data", "social_data", "analysis_results", "user_data", "audit_logs"])
 def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: InstalledTable, data_class: str) -> None:
-    # Use the real time: an object store rejects a lock that has already expired.
-    now = datetime.now(UTC)
+    # An object store rejects a lock that has already ended by its own clock.
+    now = NOW.replace(year=2124) if data_class == "audit_logs" else NOW
     small = SeedScale(symbols=3, days=1, seed=7)
 
     def seed_again() -> int:
         return sum(s.rows for s in seed(world.stores, now, small, data_class=data_class))
 
-    seeded = {s.dataset: s for s in seed(world.stores, now, small, data_class=data_class)}
+    seeded = {s.dataset: s for s in seed(world.stores, now, small, data_class=data_class) if s.units}
     datasets = world.stores.policies.of_class(data_class)
     assert seeded.keys() == {d.name for d in datasets}
     assert all(s.rows >= s.units >= 4 for s in seeded.values())

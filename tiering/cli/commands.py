@@ -45,7 +45,7 @@ SECTIONS = {
     },
     "Load and query data": {
         "load": "ingest.load:load",
-        "seed": "ingest.load:seed",
+        "seed": "ingest.seed:seed",
         "adopt": "ingest.adopt:app",
         "query": "query:query",
         "lake": "lifecycle.lake:lake_app",

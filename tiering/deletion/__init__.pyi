@@ -3,6 +3,7 @@ from .condition import DocumentCondition as DocumentCondition
 from .condition import build_condition as build_condition
 from .repeat import repeat_delete as repeat_delete
 from .stores.mongo import raw_id as raw_id
+from .stores.postgres import row_hash as row_hash
 from .tenants.due_rows import read_tenant_due_test as read_tenant_due_test
 from .tenants.expire import expire_tenants as expire_tenants
 from .undo_selection import UndoSelection as UndoSelection

@@ -64,6 +64,7 @@ class ComposeCampaign:
     def start(self, seed: int) -> None:
         self.compose.up("worker", "services")
         self.site.ok("seed", "--symbols", 2, "--days", 1, "--seed", seed)
+        self.site.ok("seed", "--symbols", 2, "--days", 1, "--seed", seed, "--class", "audit_logs")
         self.wait_first_backups()
         self.compose.stop()
         self.compose.up("worker", "services")

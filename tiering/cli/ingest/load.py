@@ -1,4 +1,4 @@
-"""Commands that add rows: `load` reads files, `seed` generates test data."""
+"""The command `load`, which adds the rows of files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, DataClassOption, Json, is_option_given, parse_time_option
+from tiering.cli.common import Json, is_option_given, parse_time_option
 from tiering.cli.ingest.adopt import datasets_table, invalid_documents_table, limit_heaps, past_retention_after_copy
 from tiering.context import open_current_stores, select_datasets
 from tiering.model import Form, Policies
@@ -360,34 +360,3 @@ def _show_dry_run(
 
 def _cell_text(cell: Any) -> str:
     return "" if cell is None else str(cell)
-
-
-def seed(
-    symbols: Annotated[int, typer.Option(min=1, help="Symbols per day, and number of users.")] = 20,
-    days: Annotated[int, typer.Option(min=1, help="Days (or units) in each age range: hot, warm, cold, expired.")] = 5,
-    rows: Annotated[int | None, typer.Option(min=1, help="Minimum number of minute bars; replaces --days.")] = None,
-    number: Annotated[int, typer.Option("--seed", help="Random seed; the same seed gives the same rows.")] = 1,
-    data_class: DataClassOption = None,
-    at: At = None,
-    as_json: Json = False,
-) -> None:
-    """Generate deterministic trading data for all tiers.
-
-    The rows are dated so that some are due for each tier and for expiry. Units that already have rows are skipped.
-    Only datasets of the shipped policy are filled.
-
-    Examples:
-        tiering seed
-        tiering seed --symbols 500 --rows 2000000 --seed 42
-    """
-    from tiering.tradingagents.seed import api
-
-    now = parse_time_option(at)
-    with open_current_stores() as stores, output.progress("seeding") as advance:
-        scale = api.SeedScale(symbols, days, rows, number)
-        if data_class:
-            select_datasets(stores.policies, data_class=data_class)
-        results = api.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)
-    headers = ["dataset", "units", "units skipped", "rows"]
-    table = output.Table("seeded", headers, [(s.dataset, s.units, s.units_left_alone, s.rows) for s in results])
-    output.emit({"at": now, "seeded": results}, as_json, table)

@@ -81,6 +81,13 @@ def last_released_at(connection: Connection, datasets: Sequence[str]) -> datetim
     return at
 
 
+def list_audit_details(connection: Connection, action: str) -> list[tuple[str, dict[str, Any]]]:
+    """List the dataset and the details of each row of an action, oldest first."""
+    return fetch(
+        connection, "SELECT dataset, details FROM tiering.audit WHERE action = %s ORDER BY audit_id", (action,)
+    )
+
+
 def list_abandoned_anchors(connection: Connection, action: str) -> list[tuple[int, str, datetime, list[Any]]]:
     """List (audit id, actor, time, anchor keys) for the rows of an action that name abandoned anchors."""
     return fetch(

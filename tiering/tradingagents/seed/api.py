@@ -2,21 +2,24 @@
 
 The same seed, time and scale always give the same rows. Units that have rows or have left the hot tier are skipped, so
 seeding is idempotent. Everything goes into the hot tier, tables by COPY, and the lifecycle flows move it later.
-Market data is generated here, the rest in users.py and documents.py.
+Market data is generated here, the rest in users.py and documents.py. removal.py is the inverse.
 """
 
 from __future__ import annotations
 
+import json
 import zlib
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from io import BytesIO
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
 from pyarrow import csv
 
 from tiering import errors
@@ -25,10 +28,12 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import create_units, invalidate_cache
 from tiering.model import Dataset, Form, Unit
 from tiering.policy.spans import merge_ranges, overlaps_any, unit_bounds
+from tiering.stores.bson.encode import encode_document
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import column_list, execute, identifier
+from tiering.stores.postgres.connection import column_list, execute, fetch, identifier
 from tiering.tradingagents.seed import documents, plan, samples, users
+from tiering.tradingagents.seed.records import SeedRecord, append_seed_record
 from tiering.tradingagents.seed.result import SeedResult
 
 SYMBOLS_PER_CHUNK = 250
@@ -59,7 +64,7 @@ class SeedScale:
 def seed(
     stores: Stores, now: datetime, scale: SeedScale, progress: Progress = lambda *_: None, data_class: str | None = None
 ) -> list[SeedResult]:
-    """Seed the state tables and every dataset that has a generator. Ages count back from `now`; no row is newer.
+    """Seed the datasets of `choose_datasets`. Ages count back from `now`; no row is newer.
 
     Raises:
         ValueError: the scale is not positive.
@@ -68,7 +73,25 @@ def seed(
     """
     if scale.symbols < 1 or scale.days < 1 or (scale.rows is not None and scale.rows < 1):
         raise ValueError("symbols, days and rows must be at least 1")
-    known_names = trading_datasets(stores.policies, (*SEEDABLE, *users.STATE_INSERTS))
+    results = []
+    for dataset in choose_datasets(stores, data_class)[0]:
+        if dataset.name in users.STATE_TABLES:
+            _record_run(stores, dataset, now, scale, {})
+            rows = users.load_state(stores, now, scale.users, scale.seed, [dataset.name])
+            results.append(SeedResult(dataset.name, 0, 0, rows))
+        else:
+            results.append(seed_dataset(stores, dataset.name, now, scale, progress))
+    invalidate_cache(stores)
+    return results
+
+
+def choose_datasets(stores: Stores, data_class: str | None) -> tuple[list[Dataset], list[Dataset]]:
+    """Return the datasets to fill, and those left out because of their `lock`. Naming their class includes them.
+
+    Raises:
+        BadArgument: no dataset has a generator.
+    """
+    known_names = trading_datasets(stores.policies, (*SEEDABLE, *users.STATE_TABLES))
     datasets = [lifecycle.require_dataset(stores, name) for name in known_names]
     datasets = [dataset for dataset in datasets if data_class in (None, dataset.policy.name)]
     if not datasets:
@@ -77,18 +100,35 @@ def seed(
             cause += " in this class"
         hint = "Load your own rows with `tiering load FILE --dataset NAME`, or INSERT them into hot.NAME."
         raise errors.BadArgument("seed", data_class or "datasets", cause, hint)
-    if states := [dataset.name for dataset in datasets if dataset.name in users.STATE_INSERTS]:
-        users.load_state(stores, now, scale.users, scale.seed, states)
-    seedable = [dataset for dataset in datasets if dataset.name in SEEDABLE]
-    results = [seed_dataset(stores, dataset.name, now, scale, progress) for dataset in seedable if dataset.is_tiered]
-    invalidate_cache(stores)
-    return results
+    datasets = [dataset for dataset in datasets if dataset.is_tiered or dataset.name in users.STATE_TABLES]
+    locked_datasets = [dataset for dataset in datasets if dataset.lock and data_class is None]
+    return [dataset for dataset in datasets if dataset not in locked_datasets], locked_datasets
+
+
+def list_filled_datasets(stores: Stores) -> list[str]:
+    """Name the tiered datasets and the shipped state tables that have data, which may be earlier samples."""
+    state_names = trading_datasets(stores.policies, users.STATE_TABLES)
+    names = []
+    for dataset in stores.policies.datasets:
+        with suppress(errors.NotFound):  # not installed yet
+            if (dataset.is_tiered or dataset.name in state_names) and _has_data(stores, dataset):
+                names.append(dataset.name)
+    return names
+
+
+def _has_data(stores: Stores, dataset: Dataset) -> bool:
+    if dataset.is_tiered:
+        residences, newest = lifecycle.survey_dataset(stores, dataset, is_routine=True)
+        return newest is not None or any(residence.row_count for residence in residences)
+    statement = sql.SQL("SELECT 1 FROM {} LIMIT 1").format(identifier(partitions.hot_parent(dataset)))
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        return bool(fetch(connection, statement))
 
 
 def units_to_seed(dataset: Dataset, now: datetime, scale: SeedScale) -> list[Unit]:
     """List the units that seeding would fill in an empty dataset, oldest first."""
     if dataset.name in RECIPES:
-        instants = [instant for instant, _ in RECIPES[dataset.name][0](dataset, now, scale)]
+        instants = RECIPES[dataset.name][0](dataset, now, scale)
         return sorted({Unit(dataset.name, *unit_bounds(instant, dataset.unit)) for instant in instants})
     if dataset.name not in SEEDABLE:
         raise _no_generator_error(dataset.name)
@@ -104,19 +144,18 @@ def seed_dataset(
         return _seed_units(stores, dataset, now, scale, progress)
     if name not in RECIPES:
         raise _no_generator_error(name)
-    periods, generate = RECIPES[name]
-    by_unit: dict[Unit, list[Any]] = {}
-    for instant, period in periods(dataset, now, scale):
-        by_unit.setdefault(Unit(name, *unit_bounds(instant, dataset.unit)), []).append(period)
+    by_unit: dict[Unit, list[datetime]] = {}
+    for instant in RECIPES[name][0](dataset, now, scale):
+        by_unit.setdefault(Unit(name, *unit_bounds(instant, dataset.unit)), []).append(instant)
     occupied = merge_ranges(
         (residence.unit.begin, residence.unit.end) for residence in lifecycle.survey_dataset(stores, dataset)[0]
     )
     new_units = {unit: group for unit, group in by_unit.items() if not overlaps_any(unit.begin, unit.end, occupied)}
+    if not new_units:
+        return SeedResult(name, 0, len(by_unit), 0)
     create_units(stores, dataset, [(unit.begin, unit.end) for unit in sorted(new_units)])
-    rows = 0
-    for unit, unit_periods in sorted(new_units.items()):
-        chunks = (chunk for period in unit_periods for chunk in generate(period, now, scale))
-        rows += _load_unit(stores, dataset, unit, chunks, progress)
+    record = _record_run(stores, dataset, now, scale, new_units)
+    rows = sum(_load_unit(stores, dataset, unit, generate_rows(record, unit), progress) for unit in sorted(new_units))
     return SeedResult(name, len(new_units), len(by_unit) - len(new_units), rows)
 
 
@@ -125,6 +164,8 @@ def _seed_units(stores: Stores, dataset: Dataset, now: datetime, scale: SeedScal
     units = units_to_seed(dataset, now, scale)
     occupied = {residence.unit.begin for residence in lifecycle.survey_dataset(stores, dataset)[0]}
     new_units = [unit for unit in units if unit.begin not in occupied]
+    if new_units:
+        _record_run(stores, dataset, now, scale, dict.fromkeys(new_units, ()))
     rows = 0
     for unit in new_units:
         if dataset.form is Form.FILES:
@@ -146,19 +187,69 @@ def _load_unit(stores: Stores, dataset: Dataset, unit: Unit, chunks: Iterable[pa
     target = partitions.hot_partition(unit)
     with stores.hot.transaction("seed", str(unit)) as connection:
         for chunk in chunks:
-            buffer = BytesIO()
-            csv.write_csv(chunk, buffer, csv.WriteOptions(include_header=False))
-            buffer.seek(0)
-            statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(
-                identifier(target), column_list(chunk.column_names)
-            )
-            with connection.cursor() as cursor:
-                cursor.copy_expert(statement, buffer)
+            copy_rows(connection, target, chunk)
             rows += chunk.num_rows
             progress(dataset.name, chunk.num_rows)
     with stores.hot.transaction("analyze", str(unit)) as connection:
         execute(connection, sql.SQL("ANALYZE {}").format(identifier(target)))
     return rows
+
+
+def copy_rows(connection: Connection, table: str, chunk: pa.Table) -> None:
+    """Insert generated rows with COPY."""
+    buffer = BytesIO()
+    csv.write_csv(chunk, buffer, csv.WriteOptions(include_header=False))
+    buffer.seek(0)
+    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(
+        identifier(table), column_list(chunk.column_names)
+    )
+    with connection.cursor() as cursor:
+        cursor.copy_expert(statement, buffer)
+
+
+def _record_run(
+    stores: Stores, dataset: Dataset, now: datetime, scale: SeedScale, periods: Mapping[Unit, Sequence[datetime]]
+) -> SeedRecord:
+    record = SeedRecord(dataset.name, now, scale.symbols, scale.seed, periods)
+    record = replace(record, checksum=compute_checksum(dataset, record))
+    append_seed_record(stores, record)
+    return record
+
+
+def compute_checksum(dataset: Dataset, record: SeedRecord) -> str:
+    """Hash the first rows, document or file that this generator gives for a run."""
+    if dataset.name in users.STATE_TABLES:
+        data = _encode_first_rows(generate_state(record))
+    elif dataset.form is Form.TABLE:
+        data = _encode_first_rows(next(generate_rows(record, min(record.periods))))
+    elif dataset.form is Form.FILES:
+        key, _, contents = next(documents.make_files(dataset, min(record.periods), record.now, record.seed))
+        data = key.encode() + contents
+    else:
+        data = encode_document(next(generate_documents(dataset, record, min(record.periods))))
+    return f"{zlib.crc32(data):08x}"
+
+
+def _encode_first_rows(chunk: pa.Table) -> bytes:
+    return json.dumps(chunk.slice(0, 10).to_pylist(), default=str).encode()
+
+
+def generate_rows(record: SeedRecord, unit: Unit) -> Iterator[pa.Table]:
+    """Generate a run's rows for one unit of a table."""
+    _, generate = RECIPES[record.dataset]
+    for instant in record.periods[unit]:
+        yield from generate(unit, instant, record.now, SeedScale(record.symbols, seed=record.seed))
+
+
+def generate_documents(dataset: Dataset, record: SeedRecord, unit: Unit) -> Iterator[samples.Document]:
+    """Generate a run's documents for one unit."""
+    counts = (record.symbols, SeedScale(record.symbols).users)
+    return documents.make_documents(dataset, unit, record.now, counts, record.seed)
+
+
+def generate_state(record: SeedRecord) -> pa.Table:
+    """Generate a run's rows for a state table."""
+    return users.state_table(record.dataset, record.now, SeedScale(record.symbols).users, record.seed)
 
 
 def _rng(*words: object) -> np.random.Generator:
@@ -195,14 +286,14 @@ def _timestamp_array(first: datetime, step: timedelta, count: int, repeats: int)
 # -- market_bars: minute bars of trading sessions --------------------------------------------------------------
 
 
-def _bar_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, datetime]]:
+def _bar_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[datetime]:
     days = scale.days
     if scale.rows is not None:
         days = plan.days_for_rows(scale.rows, scale.symbols, len(plan.age_ranges(dataset.policy, now)))
-    return [(day, day) for day in plan.trading_days(dataset, now, days)]
+    return plan.trading_days(dataset, now, days)
 
 
-def _generate_bars(day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+def _generate_bars(unit: Unit, day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
     minutes = min(plan.SESSION_MINUTES, (now - first) // timedelta(minutes=1) + 1)
     for symbols in _symbol_chunks(scale):
@@ -239,11 +330,11 @@ def _bars_table(symbols: list[str], first: datetime, minutes: int, seed_number: 
 # -- technical_indicators: hourly values of the same days -------------------------------------------------------
 
 
-def _indicator_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, datetime]]:
-    return [(day, day) for day in plan.trading_days(dataset, now, scale.days)]
+def _indicator_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[datetime]:
+    return plan.trading_days(dataset, now, scale.days)
 
 
-def _generate_indicators(day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+def _generate_indicators(unit: Unit, day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
     hours = min(HOURS, (now - first) // timedelta(hours=1) + 1)
     for symbols in _symbol_chunks(scale):
@@ -267,12 +358,12 @@ def _generate_indicators(day: datetime, now: datetime, scale: SeedScale) -> Iter
 # -- financial_statements: one per symbol and quarter -----------------------------------------------------------
 
 
-def _quarters(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, tuple[date, datetime]]]:
-    return [(published, (quarter.date(), published)) for quarter, published in plan.report_dates(dataset, now)]
+def _quarters(dataset: Dataset, now: datetime, scale: SeedScale) -> list[datetime]:
+    return plan.report_dates(dataset, now)
 
 
-def _generate_statements(period: tuple[date, datetime], now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
-    quarter, published = period
+def _generate_statements(unit: Unit, published: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+    quarter = (published - plan.PUBLICATION_DELAY).date()
     for symbols in _symbol_chunks(scale):
         rng = _rng("statements", scale.seed, quarter, symbols[0])
         count = len(symbols)
@@ -299,25 +390,25 @@ def _generate_statements(period: tuple[date, datetime], now: datetime, scale: Se
 # -- user_activity, audit_log --------------------------------------------------------------------------------
 
 
-def _sample_units(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, Unit]]:
-    return [(bounds[0], Unit(dataset.name, *bounds)) for bounds in plan.sample_units(dataset, now, scale.days)]
+def _sample_units(dataset: Dataset, now: datetime, scale: SeedScale) -> list[datetime]:
+    return [begin for begin, _ in plan.sample_units(dataset, now, scale.days)]
 
 
-def _generate_activity(unit: Unit, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+def _generate_activity(unit: Unit, begin: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     return users.activity(unit, now, scale.users, scale.seed)
 
 
-def _generate_audit_log(unit: Unit, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+def _generate_audit_log(unit: Unit, begin: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     return users.audit_log(unit, now, scale.users, scale.seed)
 
 
-RECIPES: dict[str, tuple[Callable[..., list[tuple[datetime, Any]]], Callable[..., Iterator[pa.Table]]]] = {
+RECIPES: dict[str, tuple[Callable[..., list[datetime]], Callable[..., Iterator[pa.Table]]]] = {
     "market_bars": (_bar_days, _generate_bars),
     "technical_indicators": (_indicator_days, _generate_indicators),
     "financial_statements": (_quarters, _generate_statements),
     "user_activity": (_sample_units, _generate_activity),
     "audit_log": (_sample_units, _generate_audit_log),
 }
-"""Table dataset → a function that lists its periods, and one that generates the rows of a period."""
+"""Table dataset → a function that lists the times of its periods, and one that generates the rows of a period."""
 
 SEEDABLE = (*RECIPES, *samples.SHAPES, *documents.FILES)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
@@ -14,7 +13,7 @@ from tiering.stores.opening import Stores
 from tiering.tradingagents.seed import documents, users
 from tiering.tradingagents.seed.api import SEEDABLE, SeedScale, seed, units_to_seed
 from tiering.tradingagents.seed.result import SeedResult
-from tiering.tradingagents.seed.samples import SHAPES, user_name
+from tiering.tradingagents.seed.samples import user_name
 
 
 @dataclass(frozen=True)
@@ -25,7 +24,8 @@ class TradingSampleData:
 
     def load(self, stores: Stores, now: datetime, data_class: str) -> list[SeedResult]:
         """Write the data of one class into the hot tier."""
-        return seed(stores, now, self.scale, data_class=data_class)
+        results = seed(stores, now, self.scale, data_class=data_class)
+        return [result for result in results if result.dataset in SEEDABLE]
 
     def has_history(self, dataset: Dataset) -> bool:
         """Return whether it has units for a tiered dataset."""
@@ -57,14 +57,9 @@ def _users_in_unit(dataset: Dataset, unit: Unit, now: datetime, scale: SeedScale
         for table in make_tables(unit, now, scale.users, scale.seed):
             names.extend(table["user_id"].to_pylist())
     else:
-        for document in _seeded_documents(dataset, unit, now, scale):
+        for document in documents.make_documents(dataset, unit, now, (scale.symbols, scale.users), scale.seed):
             names.append(_value_at_path(document, subject_path(dataset)))
     return frozenset(filter(None, names))
-
-
-def _seeded_documents(dataset: Dataset, unit: Unit, now: datetime, scale: SeedScale) -> Iterator[dict[str, Any]]:
-    for number in range(max(1, round(SHAPES[dataset.name][1] * scale.symbols))):
-        yield documents.make_document(dataset, unit, number, now, (scale.symbols, scale.users), scale.seed)
 
 
 def _value_at_path(document: Any, path: str) -> Any:

@@ -6,9 +6,11 @@ The same seed gives the same bytes and `_id`s, so a rerun completes an interrupt
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
 from io import BytesIO
+from itertools import islice
 from random import Random
 
 from tiering import errors
@@ -39,13 +41,19 @@ def load_documents(
     `counts` is the number of symbols and of users.
     """
     hot = hot_collection(stores, dataset)
-    total = max(1, round(SHAPES[dataset.name][1] * counts[0]))
+    remaining_documents = make_documents(dataset, unit, now, counts, seed)
     inserted = 0
-    for first in range(0, total, BATCH_DOCUMENTS):
-        numbers = range(first, min(first + BATCH_DOCUMENTS, total))
-        documents = [make_document(dataset, unit, number, now, counts, seed) for number in numbers]
+    while documents := list(islice(remaining_documents, BATCH_DOCUMENTS)):
         inserted += hot.documents.insert_missing(hot.collection, encode_documents(documents))
     return inserted
+
+
+def make_documents(
+    dataset: Dataset, unit: Unit, now: datetime, counts: tuple[int, int], seed: int
+) -> Iterator[Document]:
+    """Generate the documents of a unit."""
+    for number in range(max(1, round(SHAPES[dataset.name][1] * counts[0]))):
+        yield make_document(dataset, unit, number, now, counts, seed)
 
 
 def make_document(
@@ -60,23 +68,30 @@ def make_document(
     return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | generate(DocumentSampler(rng, at, number, *counts))
 
 
+def make_files(dataset: Dataset, unit: Unit, now: datetime, seed: int) -> Iterator[tuple[str, datetime, bytes]]:
+    """Generate the key, date and contents of each file of a unit."""
+    kind, count, size_max = FILES[dataset.name]
+    for number in range(count):
+        rng = Random(f"{seed} {unit.name} {number}")
+        at = min(unit.begin + (unit.end - unit.begin) * rng.random(), now).replace(microsecond=0)
+        key = f"{dataset.prefix}S{rng.randrange(10**5):05d}/{at:%Y%m%d}-{number}.{kind}"
+        yield key, at, rng.randbytes(rng.randrange(size_max // 2, size_max))
+
+
 def load_files(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, seed: int) -> int:
     """Upload a unit's files, and record their intended dates in the ledger.
 
     An object store dates an object by its upload and resets that date when the storage class changes, so the ledger
     holds the age of imported objects.
     """
-    kind, count, size_max = FILES[dataset.name]
     records = []
-    for number in range(count):
-        rng = Random(f"{seed} {unit.name} {number}")
-        at = min(unit.begin + (unit.end - unit.begin) * rng.random(), now).replace(microsecond=0)
-        key = f"{dataset.prefix}S{rng.randrange(10**5):05d}/{at:%Y%m%d}-{number}.{kind}"
-        data = rng.randbytes(rng.randrange(size_max // 2, size_max))
+    for key, at, data in make_files(dataset, unit, now, seed):
         # If it exists, an earlier run uploaded it and died before recording its date.
         with suppress(errors.AlreadyExists):
             stores.files.put_new(key, BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
         stat = stores.files.stat(key)
+        if stat.sha256 != hashlib.sha256(data).hexdigest():
+            continue  # a user's file would expire by the sample's date
         records.append(
             ObjectRecord(
                 stores.files.bucket, key, dataset.name, unit.begin, stat.etag, stat.size, at, stat.storage_class

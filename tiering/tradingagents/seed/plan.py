@@ -19,6 +19,7 @@ EDGE = timedelta(days=4)
 """The margin between sample days and a range's boundaries, so that a holiday cannot shift them into another tier."""
 
 BEYOND_RETENTION = timedelta(days=365)
+PUBLICATION_DELAY = timedelta(days=45, hours=21)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,17 +102,17 @@ def days_for_rows(rows: int, symbols: int, ranges: int) -> int:
     return max(1, ceil(rows / (symbols * SESSION_MINUTES * max(1, ranges))))
 
 
-def report_dates(dataset: Dataset, now: datetime) -> list[tuple[datetime, datetime]]:
-    """List the end and publication date of each quarter published within the retention period or the year before."""
+def report_dates(dataset: Dataset, now: datetime) -> list[datetime]:
+    """List the publication date of each quarter published within the retention period or the year before."""
     now = in_utc(now)
     oldest = age_ranges(dataset.policy, now)[0].begin
     dates = []
     for year in range(oldest.year, now.year + 1):
         for month, day in ((3, 31), (6, 30), (9, 30), (12, 31)):
             quarter = datetime(year, month, day, tzinfo=UTC)
-            published = quarter + timedelta(days=45, hours=21)
+            published = quarter + PUBLICATION_DELAY
             if oldest <= published <= now:
-                dates.append((quarter, published))
+                dates.append(published)
     return dates
 
 

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterator
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from random import Random
 from typing import Any
 from uuid import UUID
 
 import pyarrow as pa
+from psycopg2 import sql
 
 from tiering.model import Unit
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import execute
+from tiering.stores.postgres.connection import column_list, execute
 from tiering.tradingagents.seed.samples import user_name
 
 ACTIONS = ("view_stock", "run_analysis", "add_favorite", "export_report", "search")
@@ -76,23 +77,35 @@ def audit_log(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.T
     yield _to_table(rows)
 
 
-STATE_INSERTS = {
-    "user_configurations": "INSERT INTO hot.user_configurations VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",
-    "positions": """INSERT INTO hot.positions (user_id, symbol, quantity, avg_price, currency, opened_at, updated_at)
-                    VALUES (%s, %s, %s, %s, 'CNY', %s, %s) ON CONFLICT DO NOTHING""",
-    "alert_triggers": """INSERT INTO hot.alert_triggers
-                             (alert_id, user_id, symbol, condition, threshold, is_active, updated_at)
-                         VALUES (%s, %s, %s, 'price_above', %s, true, %s) ON CONFLICT DO NOTHING""",
+STATE_TABLES = {
+    "user_configurations": ("user_id", "settings", "updated_at"),
+    "positions": ("user_id", "symbol", "quantity", "avg_price", "currency", "opened_at", "updated_at"),
+    "alert_triggers": ("alert_id", "user_id", "symbol", "condition", "threshold", "is_active", "updated_at"),
 }
+"""State table → the columns of its samples."""
 
 
-def load_state(stores: Stores, now: datetime, users: int, seed: int, names: Collection[str] = STATE_INSERTS) -> None:
-    """Fill the named state tables with settings, positions and alerts. Existing rows are left unchanged."""
+def state_table(name: str, now: datetime, users: int, seed: int) -> pa.Table:
+    """Generate the settings, positions or alerts of all users."""
+    rows = []
+    for number in range(users):
+        for table, values in _state_rows(user_name(number), Random(f"{seed} state {number}"), now.astimezone(UTC)):
+            if table == name:
+                rows.append(dict(zip(STATE_TABLES[name], values, strict=True)))
+    return _to_table(rows)
+
+
+def load_state(stores: Stores, now: datetime, users: int, seed: int, names: Collection[str] = STATE_TABLES) -> int:
+    """Fill the named state tables, and return the number of new rows. Existing rows are left unchanged."""
+    count = 0
     with stores.hot.transaction("seed", "state tables") as connection:
-        for number in range(users):
-            for name, values in _state_rows(user_name(number), Random(f"{seed} state {number}"), now):
-                if name in names:
-                    execute(connection, STATE_INSERTS[name], values)
+        for name in names:
+            statement = sql.SQL("INSERT INTO {} ({}) VALUES %s ON CONFLICT DO NOTHING").format(
+                sql.Identifier("hot", name), column_list(STATE_TABLES[name])
+            )
+            for row in state_table(name, now, users, seed).to_pylist():
+                count += execute(connection, statement, (tuple(row.values()),))
+    return count
 
 
 def _state_rows(user: str, rng: Random, now: datetime) -> Iterator[tuple[str, tuple[Any, ...]]]:
@@ -101,11 +114,11 @@ def _state_rows(user: str, rng: Random, now: datetime) -> Iterator[tuple[str, tu
         price = Decimal(rng.randrange(100, 50_000)) / 100
         quantity = rng.randrange(1, 100) * 100
         opened_at = now - timedelta(days=rng.randrange(400))
-        yield "positions", (user, symbol, quantity, price, opened_at, now)
+        yield "positions", (user, symbol, quantity, price, "CNY", opened_at, now)
     alert = str(UUID(int=rng.getrandbits(128), version=4))
     symbol = f"S{rng.randrange(100):05d}"
     threshold = Decimal(rng.randrange(100, 50_000)) / 100
-    yield "alert_triggers", (alert, user, symbol, threshold, now)
+    yield "alert_triggers", (alert, user, symbol, "price_above", threshold, True, now)
 
 
 def _row_inputs(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[tuple[Random, datetime, str]]:

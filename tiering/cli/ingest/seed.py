@@ -1,0 +1,101 @@
+"""The command `seed`, which generates sample data and removes it again."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tiering.cli import output
+from tiering.cli.common import At, DataClassOption, Json, actor, is_interactive, is_option_given, parse_time_option
+from tiering.context import open_current_stores, select_datasets
+from tiering.model import Dataset
+
+if TYPE_CHECKING:
+    from tiering.stores.opening import Stores
+
+
+def seed(
+    context: typer.Context,
+    symbols: Annotated[int, typer.Option(min=1, help="Symbols per day, and number of users.")] = 20,
+    days: Annotated[int, typer.Option(min=1, help="Days (or units) in each age range: hot, warm, cold, expired.")] = 5,
+    rows: Annotated[int | None, typer.Option(min=1, help="Minimum number of minute bars; replaces --days.")] = None,
+    number: Annotated[int, typer.Option("--seed", help="Random seed; the same seed gives the same rows.")] = 1,
+    data_class: DataClassOption = None,
+    remove: Annotated[bool, typer.Option("--remove", help="Remove what earlier runs wrote, from every tier.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation on a terminal.")] = False,
+    at: At = None,
+    as_json: Json = False,
+) -> None:
+    """Generate sample trading data for all tiers, or remove it.
+
+    The rows are dated so that some are due for each tier and for expiry. Units that already have rows are skipped.
+    Only datasets of the shipped policy are filled, and one with `lock` only if --class names its class. On a terminal
+    it asks first if there is data already. See docs/guides/samples.md.
+
+    Examples:
+        tiering seed
+        tiering seed --symbols 500 --rows 2000000 --seed 42
+        tiering seed --remove
+    """
+    from tiering.tradingagents.seed import api
+
+    if remove and any(is_option_given(context, name) for name in ("symbols", "days", "rows", "number")):
+        raise typer.BadParameter("it removes the samples of all runs; only --class narrows it", param_hint="--remove")
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
+        if data_class:
+            select_datasets(stores.policies, data_class=data_class)
+        if remove:
+            _remove_samples(stores, now, data_class, as_json)
+            return
+        datasets, locked_datasets = api.choose_datasets(stores, data_class)
+        _warn_and_confirm(stores, datasets, asks=not yes and is_interactive())
+        with output.progress("seeding") as advance:
+            scale = api.SeedScale(symbols, days, rows, number)
+            results = api.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)
+    tiered_names = {dataset.name for dataset in datasets if dataset.is_tiered}
+    document = {
+        "at": now,
+        "seeded": [result for result in results if result.dataset in tiered_names],
+        "state_tables": {result.dataset: result.rows for result in results if result.dataset not in tiered_names},
+        "left_out": [dataset.name for dataset in locked_datasets],
+    }
+    cells = [(result.dataset, result.units, result.units_left_alone, result.rows) for result in results]
+    output.emit(document, as_json, output.Table("seeded", ["dataset", "units", "units skipped", "rows"], cells))
+    output.notes(f"{dataset.name} is left out: object lock would keep its samples." for dataset in locked_datasets)
+    output.note("`tiering seed --remove` removes the samples again.")
+
+
+def _warn_and_confirm(stores: Stores, datasets: Sequence[Dataset], *, asks: bool) -> None:
+    from tiering.tradingagents.seed import api
+
+    warnings = [
+        f"Once samples of {dataset.name} reach the lake, nobody can delete them until their retention ends."
+        for dataset in datasets
+        if dataset.lock
+    ]
+    if asks and (names := api.list_filled_datasets(stores)):
+        warnings.append(
+            f"There is data in {', '.join(names)}. Queries will mix it with the samples. Ages count from a dataset's "
+            "newest row, so samples can also make your rows move or expire sooner."
+        )
+    output.notes(warnings)
+    if asks and warnings:
+        output.note(f"Write samples to {', '.join(dataset.name for dataset in datasets)}? [y/N]")
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            output.exit_on_problems(["Cancelled; nothing was written."])
+
+
+def _remove_samples(stores: Stores, now: datetime, data_class: str | None, as_json: bool) -> None:
+    from tiering.tradingagents.seed import remove_samples
+
+    with output.progress("removing samples") as advance:
+        removals = remove_samples(stores, now, actor(), lambda dataset, count: advance(count, dataset), data_class)
+    cells = [(removal.dataset, "failed" if removal.problem else removal.rows) for removal in removals]
+    output.emit({"at": now, "removed": removals}, as_json, output.Table("removed", ["dataset", "rows"], cells))
+    output.note("Samples that were changed since are yours, and stay. Expired ones are left to the sweep.")
+    output.exit_on_problems([removal.problem for removal in removals if removal.problem])

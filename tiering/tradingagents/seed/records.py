@@ -1,0 +1,55 @@
+"""Record in the audit trail what a run of `seed` writes, so that the same rows can be generated again and removed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering.model import Unit
+from tiering.stores.ledger.audit import list_audit_details
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+
+ACTION = "seed"
+
+
+@dataclass(frozen=True, slots=True)
+class SeedRecord:
+    """The inputs of one run's generator for one dataset. They do not depend on the policy, which may change.
+
+    Attributes:
+        periods: the units that it fills, each with the times of a table's periods. A state table has none.
+        checksum: of its first rows. It differs if an upgrade, of NumPy for example, has changed the generator.
+    """
+
+    dataset: str
+    now: datetime
+    symbols: int
+    seed: int
+    periods: Mapping[Unit, Sequence[datetime]]
+    checksum: str = ""
+
+
+def append_seed_record(stores: Stores, record: SeedRecord) -> None:
+    """Record a run. Call it before the first write, so that the rows of a killed run can be removed too."""
+    units = [[unit.begin, unit.end, *times] for unit, times in record.periods.items()]
+    details = {"at": record.now, "symbols": record.symbols, "seed": record.seed, "checksum": record.checksum}
+    with stores.warm.transaction("record the seeding of", record.dataset) as connection:
+        append_audit(connection, "tiering", ACTION, record.dataset, None, details | {"units": units})
+
+
+def read_seed_records(stores: Stores) -> dict[str, list[SeedRecord]]:
+    """Return the records of all runs by dataset."""
+    with stores.warm.transaction("list", "the runs of seed", read_only=True) as connection:
+        rows = list_audit_details(connection, ACTION)
+    records: dict[str, list[SeedRecord]] = {}
+    for dataset, details in rows:
+        periods = {}
+        for texts in details["units"]:
+            begin, end, *times = map(datetime.fromisoformat, texts)
+            periods[Unit(dataset, begin, end)] = times
+        now = datetime.fromisoformat(details["at"])
+        record = SeedRecord(dataset, now, details["symbols"], details["seed"], periods, details["checksum"])
+        records.setdefault(dataset, []).append(record)
+    return records
