@@ -61,7 +61,7 @@ def files(
 
 def grow_old(files: InstalledFiles, *names: str) -> None:
     begin = files.today - timedelta(days=1100)
-    records = [r for found in ops._list_objects_by_unit(files.stores, files.dataset).values() for r in found]
+    records = [r for found in ops.list_objects_by_unit(files.stores, files.dataset).values() for r in found]
     old = [replace(r, begin=begin, created_at=begin) for r in records if r.key.removeprefix("charts/") in names]
     with files.stores.warm.transaction("grow", "old") as connection:
         put_objects(connection, old)

@@ -20,6 +20,7 @@ from .api import Correlation as Correlation
 from .api import Deleted as Deleted
 from .api import Key as Key
 from .api import Kind as Kind
+from .api import StoredFile as StoredFile
 from .api import SyncAccess as SyncAccess
 from .api import Ticket as Ticket
 from .api import TicketState as TicketState
@@ -28,6 +29,9 @@ from .api import Written as Written
 from .api import open_access as open_access
 from .api import open_sync_access as open_sync_access
 from .api import reading_as as reading_as
+from .files import get_file as get_file
+from .files import list_files as list_files
+from .files import put_file as put_file
 from .invalidation import KEY_INPUTS as KEY_INPUTS
 from .invalidation import PLAIN_KEY_TYPES as PLAIN_KEY_TYPES
 from .invalidation import affected_keys as affected_keys

@@ -21,6 +21,7 @@ from tiering.access.plan.keys import (
     Key,
     Kind,
 )
+from tiering.access.plan.stored_files import StoredFile
 from tiering.access.read.by_key import Answer, Budgets
 from tiering.access.read.read_log import reading_as
 from tiering.access.read.results import Correlation
@@ -31,5 +32,6 @@ from tiering.deletion.plan import Deleted
 __all__ = [
     "ANALYSIS", "INFERENCE", "LATEST", "NEWS", "OHLCV", "PREFS", "PRICE", "QUOTE", "SENTIMENT", "SESSION", "SIGNALS",
     "SUMMARY", "TECH", "VOLUME", "WATCHLIST", "Access", "Answer", "Budgets", "Correlation", "Deleted", "Key", "Kind",
-    "SyncAccess", "Ticket", "TicketState", "TicketStatus", "Written", "open_access", "open_sync_access", "reading_as",
+    "StoredFile", "SyncAccess", "Ticket", "TicketState", "TicketStatus", "Written", "open_access", "open_sync_access",
+    "reading_as",
 ]  # fmt: skip

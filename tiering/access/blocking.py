@@ -28,6 +28,9 @@ READS = 2
 WRITES = 1
 """Threads per client; each can use a core and 0.5 GB. The pools are separate so that reads never wait for writes."""
 
+TRANSFERS = 4
+"""Threads for files, so that a long download delays no cold read."""
+
 Result = TypeVar("Result")
 Wait = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in the client's event loop and returns its result, so that a thread can use the async drivers."""
@@ -41,6 +44,7 @@ class StoreThreads:
         self._policies = policies
         self._reads = ExitSafeExecutor(READS, thread_name_prefix="cold-read")
         self._writes = ExitSafeExecutor(WRITES, thread_name_prefix="cold-write")
+        self._transfers = ExitSafeExecutor(TRANSFERS, thread_name_prefix="file-transfer")
         self._opening = threading.Lock()
         self._stack = contextlib.ExitStack()
         self._stores: Stores | None = None
@@ -77,6 +81,10 @@ class StoreThreads:
         """Run `action` in a thread, after earlier writes. It keeps running if the caller is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._writes, lambda: action(self._ensure_stores()))
 
+    async def transfer(self, action: Callable[[Stores], Result]) -> Result:
+        """Run an operation on files in a thread. It keeps running if the caller is cancelled."""
+        return await asyncio.get_running_loop().run_in_executor(self._transfers, lambda: action(self._ensure_stores()))
+
     def _ensure_stores(self) -> Stores:
         self.require_stores()
         with self._opening, delay_forks():
@@ -88,8 +96,9 @@ class StoreThreads:
 
     def close(self) -> None:
         """Wait for running work and close the stores."""
-        for threads in (self._reads, self._writes):  # cancel queued work in both pools before waiting for either
+        pools = (self._reads, self._writes, self._transfers)
+        for threads in pools:  # cancel queued work in all pools before waiting for any
             threads.shutdown(wait=False, cancel_futures=True)
-        for threads in (self._reads, self._writes):
+        for threads in pools:
             threads.shutdown()
         self._stack.close()

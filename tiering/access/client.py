@@ -16,16 +16,18 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from typing_extensions import override
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.codec import encode_exactly
 from tiering.access.directory import hot_table, tier_of
 from tiering.access.parts import ClientParts
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
+from tiering.access.plan.stored_files import StoredFile
 from tiering.access.plan.trends import SentimentHour, correlate_hours, price_by_hour, sentiment_by_hour
 from tiering.access.read.by_key import Answer, Load
 from tiering.access.read.ranges import make_range
@@ -50,6 +52,11 @@ from tiering.model import Tier
 from tiering.model.document_time import instant_of
 from tiering.model.table_time import on_clock, time_axis, time_of
 from tiering.policy.spans import EARLIEST, LATEST
+
+if TYPE_CHECKING:
+    from tiering.access import files
+else:
+    files = extras.COLD.module("tiering.access.files")
 
 Where = Literal["auto", "hot", "warm", "cold"]
 Mode = Literal["real_time", "analytical", "archival"]
@@ -449,6 +456,40 @@ class Access(ClientParts):
         """List this host's analytical rows that were not written, as `dataset`, `written_at`, `problem` and `row`."""
         await self._enter()
         return await self._rejected.read()
+
+    # -- files ---------------------------------------------------------------------------------------------
+
+    async def put_file(self, dataset: str, name: str, source: files.LocalFile) -> StoredFile:
+        """Store a model, chart or other file, from a path or a binary stream. Retrying is safe.
+
+        Raises:
+            AlreadyExists: the name has other contents. A stored file is never replaced.
+        """
+        await self._enter()
+        extras.COLD.require("store a file in", dataset, "files need")
+        return await self._blocking.transfer(lambda stores: files.put_file(stores, dataset, name, source))
+
+    async def list_files(self, dataset: str, prefix: str = "") -> list[StoredFile]:
+        """List a dataset's files in all tiers whose names start with `prefix`."""
+        await self._enter()
+        extras.COLD.require("list the files of", dataset, "files need")
+        return await self._blocking.transfer(lambda stores: files.list_files(stores, dataset, prefix))
+
+    async def get_file(
+        self, dataset: str, name: str, target: files.LocalFile, *, overwrite: bool = False
+    ) -> StoredFile:
+        """Download a file from any tier to a path or a binary stream. `overwrite` permits a path that exists.
+
+        Raises:
+            NotFound: no such file.
+            InDeepArchive: its restore has been requested. The error has the expected time.
+        """
+        await self._enter()
+        extras.COLD.require("fetch a file from", dataset, "files need")
+        now = datetime.now(UTC)
+        return await self._blocking.transfer(
+            lambda stores: files.get_file(stores, dataset, name, target, now, overwrite=overwrite)
+        )
 
 
 @lru_cache(maxsize=64)

@@ -162,7 +162,7 @@ class DatasetDirectory:
         """Return a dataset of rows or documents by name. Raises NotFound, or PermanentError for one of files."""
         dataset = self.dataset(name)
         if dataset.form is Form.FILES:
-            raise errors.PermanentError("read", name, "it is a dataset of files", "Use `tiering objects`.")
+            raise errors.PermanentError("read", name, "it is a dataset of files", "Use `list_files` and `get_file`.")
         return dataset
 
     async def shape(self, dataset: Dataset, seconds: float) -> TableShape:
@@ -189,7 +189,7 @@ class DatasetDirectory:
     async def shape_for_write(self, dataset: Dataset, columns: Iterable[str], seconds: float) -> TableShape | None:
         """Return the shape that a write of these columns must fit. Documents have none, and files are refused."""
         if dataset.form is Form.FILES:
-            raise errors.PermanentError("write", dataset.name, "it is a dataset of files")
+            raise errors.PermanentError("write", dataset.name, "it is a dataset of files", "Use `put_file`.")
         if dataset.form is Form.DOCUMENTS:
             return None
         shape = await self.shape(dataset, seconds)

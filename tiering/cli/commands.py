@@ -48,6 +48,7 @@ SECTIONS = {
         "seed": "ingest.seed:seed",
         "adopt": "ingest.adopt:app",
         "query": "query:query",
+        "files": "files:app",
         "lake": "lifecycle.lake:lake_app",
     },
     "Move data between tiers": {

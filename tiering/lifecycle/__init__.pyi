@@ -8,6 +8,7 @@ from .explain import DatasetExplanation as DatasetExplanation
 from .explain import UnitExplanation as UnitExplanation
 from .explain import explain_dataset as explain_dataset
 from .explain import explain_plans as explain_plans
+from .files import list_objects_by_unit as list_objects_by_unit
 from .files import survey_files as survey_files
 from .fsck import run_fsck as run_fsck
 from .held_ranges import lock_dataset_holds as lock_dataset_holds

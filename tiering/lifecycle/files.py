@@ -58,7 +58,7 @@ def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], dat
 
     A unit has the class of its warmest object, so an object that reappears in an older unit is moved too.
     """
-    objects = _list_objects_by_unit(stores, dataset)
+    objects = list_objects_by_unit(stores, dataset)
     moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
     holds = read_holds(stores, dataset)
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
@@ -120,13 +120,15 @@ def _build_residence(
     return Residence(unit, tier, location, row_count=len(objects), size_bytes=size, storage_class=storage_class)
 
 
-def _list_objects_by_unit(stores: Stores, dataset: Dataset) -> dict[datetime, list[ObjectRecord]]:
+def list_objects_by_unit(stores: Stores, dataset: Dataset, name_prefix: str = "") -> dict[datetime, list[ObjectRecord]]:
     """List the dataset's objects by the start of their unit, each with its original creation time."""
     bucket = stores.files.bucket
+    prefix = dataset.prefix + name_prefix
     with stores.warm.transaction("list objects of", dataset.name, read_only=True) as connection:
-        known_records = {record.key: record for record in list_objects(connection, dataset=dataset.name, bucket=bucket)}
+        records = list_objects(connection, dataset=dataset.name, bucket=bucket, prefix=prefix)
+    known_records = {record.key: record for record in records}
     by_unit: dict[datetime, list[ObjectRecord]] = {}
-    for stat in stores.files.list(dataset.prefix):
+    for stat in stores.files.list(prefix):
         if stat.key.startswith(OWNER_PREFIX):
             continue
         # A change of class resets an object's modification time, so a recorded object keeps its recorded time.
@@ -167,7 +169,7 @@ class FileTransition(TransitionEffects):
             # On a store without atomic conditional copies, an object overwritten during the copy could be lost.
             hint = f"Enable versioning on bucket {stores.files.bucket}; this does not change its objects."
             raise errors.PermanentError("seal", str(context.unit), "the files bucket is not versioned", hint)
-        objects = _list_objects_by_unit(stores, dataset).get(context.unit.begin, [])
+        objects = list_objects_by_unit(stores, dataset).get(context.unit.begin, [])
         current_class, target_class = _choose_classes(context, objects)
         sealed_objects = {record.key: record for record in _list_sealed_objects(context)}
         heads = _map_parallel(objects, lambda record: _refresh_etag(context, record, sealed_objects.get(record.key)))

@@ -18,6 +18,7 @@ from .readable import require_all_readable as require_all_readable
 from .readable import require_datasets_readable as require_datasets_readable
 from .readable import require_objects_exist as require_objects_exist
 from .readable import require_readable as require_readable
+from .readable import require_restored as require_restored
 from .registrations import CatalogChanges as CatalogChanges
 from .registrations import register_lake as register_lake
 from .registrations import unregister_lake as unregister_lake

@@ -39,6 +39,13 @@ def require_readable(
         raise _restore_pending_error(str(record.unit), record.unit.dataset, row.key, status.ready_at)
 
 
+def require_restored(stores: Stores, record: ObjectRecord, now: datetime) -> None:
+    """Like `require_readable`, for a file that is in deep archive."""
+    status = deep_archive.request_restore(stores, record, now, RESTORE_DAYS, "Standard")
+    if status.ready_at is not None:
+        raise _restore_pending_error(f"{record.key} from deep archive", record.dataset, record.key, status.ready_at)
+
+
 def require_all_readable(stores: Stores, records: Iterable[UnitRecord], now: datetime) -> None:
     """Like `require_readable` for several units: request every restore, then raise for the one that finishes last."""
     pending_restores: list[errors.InDeepArchive] = []

@@ -1,0 +1,40 @@
+"""The names and descriptions of the files in a dataset of files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering import errors
+from tiering.model import Dataset, Tier
+
+KEY_BYTES_MAX = 1024
+"""The limit of S3."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFile:
+    """A model, chart, report or other file.
+
+    Attributes:
+        name: its key without the dataset's prefix.
+        created_at: when it was stored; its age counts from then.
+        tier: "expired" if it only waits for the sweep.
+    """
+
+    dataset: str
+    name: str
+    size_bytes: int
+    created_at: datetime
+    tier: Tier
+    storage_class: str
+
+
+def file_key(dataset: Dataset, name: str) -> str:
+    """Return a file's key in the bucket. Raises BadArgument for a name that a store could take for another."""
+    key = dataset.prefix + name
+    is_plain = not {"", ".", ".."} & set(name.replace("\\", "/").split("/")) and name.isprintable()
+    if not is_plain or len(key.encode()) > KEY_BYTES_MAX:
+        cause = "it is too long, has a control character, or has a part that is empty, `.` or `..`"
+        raise errors.BadArgument("read file name", repr(name), cause, "Write a name such as lstm/v3.pt.")
+    return key
