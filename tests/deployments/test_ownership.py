@@ -86,7 +86,7 @@ def test_deploy_reads_the_active_profile_and_up_does_not(tmp_path):
 
 
 def test_a_store_whose_url_is_in_a_block_is_the_users(tmp_path):
-    lines = "TIERING_HOT_PG_URL='{{ prefect.blocks.secret.hot }}'\nTIERING_REDIS_URL=redis://x\n"
+    lines = "TIERING_HOT_PG_URL='{{ prefect.blocks.secret.hot }}'\nTIERING_REDIS_URL=redis://:x@127.0.0.1:20001/0\n"
     (tmp_path / ".env").write_text(lines)
     assert find_given_services(tmp_path / ".stack", tmp_path / ".env") == {"postgres"}
 

@@ -47,7 +47,7 @@ def up(
     """Start PostgreSQL and S3, and Redis Cluster and MongoDB if used.
 
     Installs the servers on first use, starts those that are not running, and writes their URLs to `.env`. A service
-    whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`.
+    whose TIERING_*_URL you have set, in the environment or in `.env`, is not started, and keeps its URL.
 
     MongoDB and Redis start only if the policy file names them, or if the stack already has their data. To get the
     cache, write `cache: redis` in the policy file.

@@ -50,7 +50,7 @@ def up(
     """Start the embedded servers, Prefect and a worker.
 
     Also creates the deployments and writes `.env` in the current directory. Safe to run again at any time. A service
-    whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`. If
+    whose TIERING_*_URL you have set, in the environment or in `.env`, is not started, and keeps its URL. If
     PREFECT_API_URL names a Prefect server of your own, the flows are deployed there and no other one is started.
 
     Returns when every background service and worker answers, or with a warning for each one that does not.

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import count
 from pathlib import Path
 
 from tiering.compat.shipped_policy import RELEASE_VARIABLE
 from tiering.embedded.state import env_line, write_private
-from tiering.settings import read_text
+from tiering.settings import read_text, read_variables
 
 BACKUP_KEY = "TIERING_BACKUP_KEY"
 DATABASE_URL = "TIERING_HOT_PG_URL"
@@ -17,6 +18,25 @@ DATABASE_URL = "TIERING_HOT_PG_URL"
 def is_embedded_url(url: str, port: int | None) -> bool:
     """Return whether a URL names this port of the address that embedded servers listen on."""
     return bool(re.search(rf"[@/]127\.0\.0\.1:{port}\b", url))
+
+
+def find_redirected_urls(file: Path, variables: Mapping[str, str], names: Iterable[str]) -> list[str]:
+    """List the URL variables that have another host or port in the file than in `variables`."""
+    lines = read_variables(file)[0]
+    replaced_names = [name for name in names if lines.get(name) and name in variables]
+    return [name for name in replaced_names if _address_of(lines[name]) != _address_of(variables[name])]
+
+
+def _address_of(url: str) -> str:
+    return url.partition("://")[2].rpartition("@")[2].partition("/")[0]
+
+
+def save_copy(file: Path, directory: Path) -> Path:
+    """Copy a file to a new name in a directory. It may have the only record of a password."""
+    paths = (directory / f"replaced-{number}.env" for number in count(1))
+    copy = next(path for path in paths if not path.exists())
+    write_private(copy, read_text(file))
+    return copy
 
 
 def update_env(

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from tiering.config.prefect_api import is_reference
 from tiering.embedded.env_file import is_embedded_url
+from tiering.embedded.ports import PORTS
 from tiering.embedded.processes import inherited_environment
 from tiering.embedded.state import StackState
 from tiering.settings import read_variables
 
-# A service is external, and is not started here, if the environment has its URL.
+# A service is external, and is not started here, if the user has set its URL.
 URL_VARIABLES = {
     "postgres": ("TIERING_HOT_PG_URL", "TIERING_WARM_PG_URL"),
     "redis": ("TIERING_REDIS_URL",),
@@ -18,10 +20,11 @@ URL_VARIABLES = {
     "s3": ("TIERING_S3_URL",),
 }
 PORT_NAMES = {"redis": "redis-1", "s3": "s3.s3"}
+_STACK_URL = re.compile(r"(?:(?:postgresql|mongodb)://tiering:[^@]*@|redis://:[^@]*@|http://)127\.0\.0\.1:(\d+)")
 
 
 def find_given_services(directory: Path | None = None, env_file: Path | None = None) -> set[str]:
-    """Return the external services: those whose URLs are set in the environment, or refer to a block in `env_file`.
+    """Return the external services: those whose URLs the user has set, in the environment or in `env_file`.
 
     A URL of the stack in `directory` does not count. A shell has those after `set -a; . ./.env`.
     """
@@ -35,4 +38,14 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
         port = StackState(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
         if any(not is_embedded_url(environment[v], port) for v in variables if v in environment):
             external.add(service)
+        if any(_is_users_url(lines[v], port) for v in variables if lines.get(v) and v not in environment):
+            external.add(service)
     return external
+
+
+def _is_users_url(url: str, port: int | None) -> bool:
+    """Return whether no stack has written a URL of `.env`. It may be that of a deleted stack, or have a former port."""
+    if is_embedded_url(url.replace("localhost:", "127.0.0.1:"), port):
+        return False
+    match = _STACK_URL.match(url)
+    return not (match and int(match[1]) in PORTS)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from tiering.embedded.binaries import find_secantus
-from tiering.embedded.env_file import update_env
+from tiering.embedded.env_file import find_redirected_urls, save_copy, update_env
 from tiering.embedded.errors import StackError, start_failure
 from tiering.embedded.external_services import PORT_NAMES, URL_VARIABLES
 from tiering.embedded.install import check_cpu
@@ -48,6 +50,7 @@ REGIONS = "regions"
 """The directory of the other regions, each of which has its own stack there (see `regions/`)."""
 # Their files can be read without any password. PostgreSQL restricts its own directory.
 PRIVATE_DIRECTORIES = ("logs", "redis", "mongo", "s3", "prefect")
+_S3_VARIABLE = re.compile(r"TIERING_(S3_\w+|LAKE_BUCKET|BACKUP_BUCKET)")
 Report = Callable[[str, str], None]
 
 
@@ -334,6 +337,11 @@ class Stack:
         for service in given:
             for name in URL_VARIABLES[service]:
                 variables.pop(name, None)
+        if "s3" in given:  # the keys and buckets belong to the user's URL
+            variables = {name: value for name, value in variables.items() if not _S3_VARIABLE.fullmatch(name)}
+        if names := find_redirected_urls(file, variables, chain(*URL_VARIABLES.values())):
+            copy = save_copy(file, self.directory)
+            self._report(file.name, f"replaced the address in {', '.join(names)}; the former file is {copy}")
         stale_ports = {
             name: self.state.known_port(PORT_NAMES.get(service, service))
             for service in self.unused
