@@ -239,7 +239,7 @@ ANSWERED = {
     "WITH days AS (SELECT date_trunc('day', ts) AS d FROM market_bars) SELECT count(DISTINCT d) FROM days": 3,
     "SELECT count(*) FROM (PIVOT market_bars ON symbol IN ('S1', 'S2') USING max(volume) GROUP BY market)": 1,
     "SELECT count(*) FROM (DESCRIBE market_bars) WHERE column_name = 'symbol'": 1,
-    "SELECT count(*) FROM information_schema.tables WHERE table_name = 'market_bars' AND 'market_bars' <> ''": 0,
+    "SELECT count(*) FROM information_schema.tables WHERE table_name = 'market_bars' AND 'market_bars' <> ''": 1,
 }
 
 

@@ -34,7 +34,9 @@ from tiering.query.engine import DatasetScan, Progress, open_engine
 from tiering.query.explain import PROFILE_PREFIX, ExplainMode, describe_plan, split_explain
 from tiering.query.export.spool import ResultSpool
 from tiering.query.fetching import fetch_scans
+from tiering.query.listing import declare_datasets
 from tiering.query.parsing import parse_select
+from tiering.query.plan.references import is_describe, reads_catalog
 from tiering.query.plan.syntax import find_dataset_needs, require_data_only
 from tiering.query.scans import plan_scan
 from tiering.query.sources import resolve_sources
@@ -95,11 +97,15 @@ def query(
         parse_select(engine, statement) as select,
     ):
         require_data_only(select)
-        sources = resolve_sources(stores, select, allows_untiered=is_ad_hoc)
+        sources = resolve_sources(stores, select, warn, allows_untiered=is_ad_hoc)
         column_names = {}
         for name, source in sources.items():
             column_names[name] = [column.name for column in source.columns]
         needs = find_dataset_needs(select, column_names)
+        if reads_catalog(select):
+            declare_datasets(engine, stores, select, sources, warn, allows_untiered=is_ad_hoc)
+            needs = [replace(need, columns=tuple(column_names[need.dataset])) for need in needs]
+        needs_no_rows = is_dry or explain_mode is ExplainMode.PLAN or is_describe(select)
         planned_scans = []
         for need in needs:
             source = sources[need.dataset]
@@ -107,7 +113,7 @@ def query(
             if is_piecewise:
                 scan = replace(scan, is_piecewise=True, summary=None)
             planned_scans.append(scan)
-            scans.append(scan.without_rows() if is_dry or explain_mode is ExplainMode.PLAN else scan)
+            scans.append(scan.without_rows() if needs_no_rows else scan)
         prepared = prepare_statement(engine, stores, statement, select, scans, checks_dialect=is_ad_hoc)
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from tiering.lifecycle.definitions import require_definition
-from tiering.model import Column, Dataset, Policy, Span
+from tiering.model import Column, Dataset, Form, Policy, Span
 from tiering.policy import trading_names
 from tiering.policy.kinds import row_datasets
 from tiering.policy.sources import OWN_SCHEMAS
@@ -24,7 +25,9 @@ class QuerySource:
     columns: tuple[Column, ...]
 
 
-def resolve_sources(stores: Stores, select: Node, *, allows_untiered: bool) -> dict[str, QuerySource]:
+def resolve_sources(
+    stores: Stores, select: Node, warn: Callable[[str], None], *, allows_untiered: bool
+) -> dict[str, QuerySource]:
     """Return a statement's tables by the names of their views, and make it use those. DuckDB reports unknown names.
 
     Raises:
@@ -42,6 +45,7 @@ def resolve_sources(stores: Stores, select: Node, *, allows_untiered: bool) -> d
         if dataset is None and is_view_reference(reference):
             dataset = datasets.get(trading_names.QUERY_VIEWS[name] if is_trading_view else name)
         if dataset is None:
+            _refuse_dataset_without_table(stores, reference)
             continue
         if dataset.name not in sources:
             if dataset.is_tiered:
@@ -49,9 +53,35 @@ def resolve_sources(stores: Stores, select: Node, *, allows_untiered: bool) -> d
             sources[dataset.name] = QuerySource(dataset, scan_class_of(dataset).read_columns(stores, dataset, select))
         if is_trading_view:
             _rename_time_column(reference, sources[dataset.name])
+            _warn_about_daily_bars(stores, name, dataset, warn)
         targets.append((reference, dataset.name))
     redirect_references(select, targets)
     return sources
+
+
+def _refuse_dataset_without_table(stores: Stores, reference: Node) -> None:
+    """Raise BadQuery for a dataset of which DuckDB would say that it does not exist."""
+    dataset = stores.policies.dataset(reference["table_name"].lower())
+    if dataset is None or not is_view_reference(reference):
+        return
+    if dataset.form is Form.FILES:
+        hint = f"`tiering explain {dataset.name}` shows how many files it has, and where."
+        raise BadQuery("query", "SQL", f"{dataset.name} is a dataset of files, which has no rows", hint)
+    if dataset.hot != "postgresql":
+        hint = "A query reads tables and tiered collections; `SHOW TABLES` lists them."
+        raise BadQuery("query", "SQL", f"{dataset.name} stays in {dataset.hot}, and is not tiered", hint)
+
+
+def _warn_about_daily_bars(stores: Stores, view: str, dataset: Dataset, warn: Callable[[str], None]) -> None:
+    """Warn if the platform's view leaves bars out. Adding them could double a bar that both datasets have."""
+    daily = stores.policies.dataset(trading_names.PLATFORM_BARS)
+    if dataset.name != trading_names.BARS or daily is None:
+        return
+    if catalog.may_have_rows(stores.hot, daily.hot_table) or stores.ledger.units(daily.name, fingerprints=False):
+        warn(
+            f"{view} has only the rows of {dataset.name}, not the daily bars in {daily.name}. "
+            f"For both, read `(FROM {dataset.name} UNION ALL BY NAME FROM {daily.name})`."
+        )
 
 
 def _rename_time_column(reference: Node, source: QuerySource) -> None:

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.model import EXACT_COLUMN
+from tiering.policy.kinds import row_datasets
 from tiering.query.engine import DatasetScan
 from tiering.query.export.spool import ResultSpool
 from tiering.query.export.values import NUMBER_AS_TEXT
@@ -38,6 +39,8 @@ from tiering.stores.opening import Stores
 
 _MACRO_CONSTANTS_MAX = 16
 _OVERFLOW = re.compile(r"Overflow in \w+ of DECIMAL|Needed scale \d+")
+_TABLE_SUGGESTION = re.compile(r'(Table with name .* does not exist)!\s+Did you mean ".*"\?')
+"""DuckDB suggests its own tables, because it does not know the other datasets."""
 _OTHER_ENGINE = "`--engine postgres` gives PostgreSQL's result."
 _JSON_HINT = "`->` and `->>` bind more loosely than AND in DuckDB. Add parentheses: `(props ->> 'plan') = 'a'`."
 _UNKNOWN_COLUMN = r"^Binder Error: .*(not found|does not have a column)"
@@ -221,8 +224,8 @@ def _add_error_hints(stores: Stores, prepared: PreparedStatement) -> Iterator[No
         if type(exc) is not errors.PermanentError:
             raise
         hint = _choose_hint(exc.cause, prepared)
-        tables = ", ".join(d.name for d in stores.policies.datasets if d.is_tiered)
-        raise BadQuery("query", "SQL", exc.cause, hint.format(tables=tables)) from exc
+        tables = ", ".join(dataset.name for dataset in row_datasets(stores.policies))
+        raise BadQuery("query", "SQL", _TABLE_SUGGESTION.sub(r"\1", exc.cause), hint.format(tables=tables)) from exc
 
 
 def _choose_hint(cause: str, prepared: PreparedStatement) -> str:

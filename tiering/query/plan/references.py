@@ -7,6 +7,32 @@ from typing import Any
 
 from tiering.query.plan.syntax import VIEW_CATALOG, VIEW_SCHEMA, BadQuery, Node, walk_tree
 
+_CATALOG_SCHEMAS = ("information_schema", "pg_catalog")
+_CATALOG_NAMES = (
+    "duckdb_columns", "duckdb_views", "pragma_table_info", "sqlite_master", "sqlite_schema", "pg_attribute", "pg_class",
+    "pg_views",
+)  # fmt: skip
+
+
+def reads_catalog(select: Node) -> bool:
+    """Return whether a statement lists tables or columns, as SHOW TABLES and `information_schema` do."""
+    for node in walk_tree(select):
+        kind = node.get("type")
+        if kind == "SHOW_REF" and not node.get("query"):
+            return True
+        if kind == "TABLE_FUNCTION" and node["function"].get("function_name", "").lower() in _CATALOG_NAMES:
+            return True
+        if kind == "BASE_TABLE" and (
+            node["schema_name"].lower() in _CATALOG_SCHEMAS or node["table_name"].lower() in _CATALOG_NAMES
+        ):
+            return True
+    return False
+
+
+def is_describe(select: Node) -> bool:
+    """Return whether the whole statement is a DESCRIBE, which needs no rows."""
+    return bool(select.get("from_table", {}).get("show_type") == "DESCRIBE")
+
 
 def find_table_references(part: Any, cte_names: frozenset[str] = frozenset()) -> Iterator[Node]:
     """Yield the references to tables, without those to a CTE that is in scope."""

@@ -12,7 +12,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset
 from tiering.query.plan.text_types import TextType, classify_type
-from tiering.stores.postgres.connection import Postgres, fetch
+from tiering.stores.postgres.connection import Postgres, fetch, identifier
 from tiering.stores.postgres.partitions import column_template, regclass
 
 _DESCENDANTS = """down (oid) AS (SELECT {} UNION SELECT inhrelid FROM pg_inherits JOIN down ON inhparent = down.oid)"""
@@ -52,6 +52,17 @@ def find_relations(database: Postgres, schema: str, name: str) -> list[CatalogRe
     """List the relations of a name in any letter case, in a schema or else on the search path. None is a catalog."""
     with database.transaction("describe", name, read_only=True) as connection:
         return [CatalogRelation(*row) for row in fetch(connection, _RELATIONS, {"schema": schema, "name": name})]
+
+
+def may_have_rows(database: Postgres, table: str) -> bool:
+    """Return whether a table has a row, or hides its rows from the role."""
+    try:
+        with database.transaction("read", table, read_only=True) as connection:
+            return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} LIMIT 1").format(identifier(table))))
+    except errors.NotFound:
+        return False
+    except errors.AccessDenied:
+        return True
 
 
 def list_with_descendants(connection: Connection, table: str) -> list[str]:
