@@ -14,6 +14,7 @@ Only the adapters in `stores/` folders map drivers' exceptions to these.
 from __future__ import annotations
 
 from datetime import datetime
+from typing import Self
 
 from tiering.model.text import lines
 
@@ -26,7 +27,12 @@ class TieringError(Exception):
         subject: its target, such as "market_bars/2024-01-05/g1".
         cause: the reason, in lower case, without secrets.
         hint: the remedy as a full sentence; may be empty.
+
+    Attributes:
+        summary: a plain sentence that opens the message, where the cause is in a driver's words; may be empty.
     """
+
+    summary = ""
 
     def __init__(self, operation: str, subject: str, cause: str, hint: str = "") -> None:
         # All four go to Exception.args, so that the error can be pickled and passed between processes.
@@ -36,8 +42,15 @@ class TieringError(Exception):
         self.cause = cause
         self.hint = hint
 
+    def with_summary(self, summary: str) -> Self:
+        """Set the opening sentence, and return this error."""
+        self.summary = summary
+        return self
+
     def __str__(self) -> str:
         text = f"{self.operation} {self.subject}: {self.cause}"
+        if self.summary:
+            text = f"{self.summary} DETAIL: {text}"
         return lines(f"{text}. HINT: {self.hint}" if self.hint else text)
 
 
@@ -59,7 +72,7 @@ def store_down(store: str, operation: str, subject: str, detail: str, hint: str)
     """Return the error for a server to which no connection can be made. Drivers name only its host and port."""
     error = StoreUnavailable(operation, subject, f"{store} is unavailable: {detail}", hint)
     error.store = store
-    return error
+    return error.with_summary(f"Cannot connect to {store}.")
 
 
 class TimedOut(StoreUnavailable):

@@ -408,7 +408,8 @@ def read_policies(file: Path) -> str:
         return read_text(file)
     except OSError as exc:
         hint = f"Set TIERING_POLICIES, or run from the project's directory. To begin with, copy {find_policies()}."
-        raise PolicyError("read policies", str(file), exc.strerror or "unreadable", hint) from exc
+        error = PolicyError("read policies", str(file), exc.strerror or "unreadable", hint)
+        raise error.with_summary("The policy file cannot be read.") from exc
     except SettingsError as exc:
         raise PolicyError("read policies", str(file), exc.cause, exc.hint) from exc
 
@@ -535,4 +536,6 @@ def _invalid_settings_error(exc: ValidationError, hint: str) -> SettingsError:
     names = ", ".join("TIERING_" + str(err["loc"][0]).upper() + f" ({err['msg'].lower()})" for err in exc.errors())
     if any(err["type"] == "missing" and err["loc"][0] == "hot_pg_url" for err in exc.errors()):
         hint = f"{hint} {LEDGER_HINT}"
-    return SettingsError("read settings", names, "missing or malformed", hint)
+    is_missing = all(err["type"] == "missing" for err in exc.errors())
+    summary = "Required settings are missing." if is_missing else "A setting has an invalid value."
+    return SettingsError("read settings", names, "missing or malformed", hint).with_summary(summary)

@@ -176,7 +176,7 @@ def validate_file(
             subject = exc.subject if exc.subject == sheet.name else f"{exc.subject} in {sheet.name}"
             choices = " or ".join(f"--sheet {shlex.quote(other.member)}" for other in sheets[:FILES_SHOWN])
             hint = f"{exc.hint} To load one table at a time, use {choices}."
-            raise type(exc)(exc.operation, subject, exc.cause, hint) from None
+            raise type(exc)(exc.operation, subject, exc.cause, hint).with_summary(exc.summary) from None
         tables.append(ValidatedTable(replace(reader, sheet=replace(reader.sheet, head=())), summary, stamp))
     _require_unchanged_file(path, stamp)
     return tables

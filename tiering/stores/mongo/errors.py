@@ -55,6 +55,10 @@ _BY_CODE: dict[int, tuple[_Family, str]] = {
         (errors.StoreUnavailable, _RETRY_HINT),
     ),
 }
+_SUMMARIES = {
+    13: "The MongoDB user lacks a privilege, or the URL names no user.",
+    AUTHENTICATION_FAILED: "MongoDB rejected the user name or password.",
+}
 _COMMAND = re.compile(r"(?<=to execute command )\{ (\w+).*", re.DOTALL)
 """When MongoDB rejects a command, it quotes all of it, including the values in its filters."""
 _TOO_OLD = re.compile(r"reports wire version \d+, but .* requires at least \d+ \((MongoDB [\d.]+)\)")
@@ -125,7 +129,7 @@ def bad_url_error(subject: str) -> errors.SettingsError:
 def _error_for_code(code: int, text: str, operation: str, subject: str, exc: PyMongoError) -> errors.TieringError:
     if code in _BY_CODE:
         family, hint = _BY_CODE[code]
-        return family(operation, subject, text, hint)
+        return family(operation, subject, text, hint).with_summary(_SUMMARIES.get(code, ""))
     if exc.has_error_label("TransientTransactionError") or exc.has_error_label("RetryableWriteError"):
         return errors.StoreUnavailable(operation, subject, text, _RETRY_HINT)
     return errors.PermanentError(operation, subject, text, "Read the server's message.")

@@ -87,6 +87,15 @@ _HINTS: dict[type[TieringError], str] = {
     errors.CorruptCopy: "The bytes changed in transit; keep the source and check the network and the disk.",
 }
 
+_SUMMARIES_BY_CAUSE = {
+    "NoSuchBucket": "The S3 bucket does not exist.",
+    "InvalidAccessKeyId": "S3 does not know the access key.",
+    "SignatureDoesNotMatch": "S3 rejected the secret key.",
+    "403 AccessDenied": "S3 denied access.",
+    "403 403": "S3 denied access.",  # the answer to HEAD has no body that could say why
+    "Unable to locate credentials": "No S3 key is configured.",
+}
+
 _HINTS_BY_CAUSE = {
     "NoSuchBucket": "Create it, or correct TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET, TIERING_FILES_BUCKET or "
     "TIERING_WITNESS_BUCKET.",
@@ -123,7 +132,8 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
     if isinstance(exc, exceptions.EndpointConnectionError | exceptions.ConnectTimeoutError):
         return errors.store_down("S3", operation, subject, cause, hint)
     hint = next((text for word, text in _HINTS_BY_CAUSE.items() if word in cause), hint)
-    return family(operation, subject, cause, hint)
+    summary = next((text for word, text in _SUMMARIES_BY_CAUSE.items() if word in cause), "")
+    return family(operation, subject, cause, hint).with_summary(summary)
 
 
 def is_transient(exc: exceptions.ClientError) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -118,6 +119,13 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
     ("22P05", errors.PermanentError, _ENCODING_HINT),
     ("XX", errors.PermanentError, "The server reports corruption or an internal error; check its log first."),
 )
+_SUMMARIES = {
+    r'(relation "tiering\.\w+"|schema "tiering") does not exist': "Tiering is not installed in this database.",
+    r"permission denied (for|to) |must be owner of ": "The PostgreSQL role lacks a privilege.",
+    r"authentication failed|no password supplied": "PostgreSQL rejected the user name or password.",
+    r"no pg_hba\.conf": "PostgreSQL does not admit this user from this machine.",
+    r'database "[^"]*" does not exist': "The PostgreSQL database does not exist.",
+}
 
 
 @contextlib.contextmanager
@@ -143,6 +151,15 @@ def translate_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
 
     The password cannot leak: libpq's messages contain only the host, port, user and database.
     """
+    error = _classify_error(exc, operation, subject)
+    if isinstance(error, errors.AccessDenied | errors.NotFound):
+        for pattern, summary in _SUMMARIES.items():
+            if re.search(pattern, error.cause):
+                return error.with_summary(summary)
+    return error
+
+
+def _classify_error(exc: psycopg2.Error, operation: str, subject: str) -> errors.TieringError:
     if exc.cursor is not None and (cause := sessions.find_stall_cause(exc.cursor.connection)):
         return errors.StoreUnavailable(operation, subject, cause, stalls.HINT)
     code = exc.pgcode or ""
@@ -151,6 +168,8 @@ def translate_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
         # The server's own hint, NO FORCE, would show every row to an application that connects as the owner.
         hint = "Use a role of its own for tiering, and run `ALTER ROLE … BYPASSRLS` for it."
         return errors.AccessDenied(operation, subject, str(exc.diag.message_primary), hint)
+    if code in ("42P01", "3F000", "42501"):
+        detail = re.sub(r" LINE \d+: .* \^$", "", detail)  # the message names the object; our statement adds nothing
     if code:
         family, hint = classify_sqlstate(code, _describe_server(exc))
         return family(operation, subject, detail, hint)
@@ -159,6 +178,9 @@ def translate_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
             return errors.AccessDenied(operation, subject, detail, _BY_CODE[0][2])
         if 'database "' in detail and "does not exist" in detail:
             return errors.NotFound(operation, subject, detail, _BY_CODE[1][2])
+        if "permission denied for database" in detail:
+            error = errors.store_down("PostgreSQL", operation, subject, detail, "Grant the role CONNECT on it.")
+            return error.with_summary("The PostgreSQL role lacks a privilege.")
         if REJECTED_OPTIONS in detail:
             return errors.SettingsError(operation, subject, detail, "This needs the server itself, not a pooler.")
         hint = "Check that the server is running: `tiering stack status`."

@@ -90,7 +90,10 @@ def map_redis_errors(operation: str, subject: str) -> Iterator[None]:
         yield
     except (AuthenticationError, NoPermissionError) as exc:
         hint = "Check the password in TIERING_REDIS_URL and the user's ACL rules."
-        raise errors.AccessDenied(operation, subject, str(exc), hint) from exc
+        is_login = isinstance(exc, AuthenticationError)
+        summary = "Redis rejected the user name or password." if is_login else "The Redis user lacks a privilege."
+        raise errors.AccessDenied(operation, subject, str(exc), hint).with_summary(summary) from exc
     except (RedisError, RedisClusterException, OSError) as exc:
         cause = " ".join(str(exc).split()) or type(exc).__name__
-        raise errors.StoreUnavailable(operation, subject, cause, "Check Redis with `tiering stack status`.") from exc
+        error = errors.StoreUnavailable(operation, subject, cause, "Check Redis with `tiering stack status`.")
+        raise error.with_summary("Cannot connect to Redis." if " connecting to " in cause else "") from exc
