@@ -45,8 +45,23 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
         tiering backups
         tiering backups --store postgresql --json
     """
-    if context.invoked_subcommand is not None:
-        return
+    if context.invoked_subcommand is None:
+        _show_backups(store, as_json)
+
+
+@backups_app.command("list")
+def list_backups(context: typer.Context, store: StoreOption = None, as_json: Json = False) -> None:
+    """List backups, as `tiering backups` does.
+
+    Examples:
+        tiering backups list
+    """
+    earlier_options = context.parent.params if context.parent else {}
+    name = store or earlier_options.get("store")
+    _show_backups(StoreName(name) if name else None, as_json or bool(earlier_options.get("as_json")))
+
+
+def _show_backups(store: StoreName | None, as_json: bool) -> None:
     from tiering.backup import read_backup_overview
 
     now = datetime.now(UTC)

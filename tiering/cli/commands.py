@@ -22,6 +22,7 @@ from typer.main import get_command
 
 from tiering import errors
 from tiering.cli import output
+from tiering.cli.subjects import accept_both_forms
 from tiering.process.manual import resolve_citations
 
 SECTIONS = {
@@ -119,6 +120,34 @@ SECTIONS = {
 }
 """Heading in `--help` → command → its module in this package, and its function or group of subcommands."""
 COMMANDS = {name: target for section in SECTIONS.values() for name, target in section.items()}
+FIRST_WEEK = {
+    "init": "Draft a policy for your own tables or collections.",
+    "up": "Start the servers, Prefect and the scheduled flows.",
+    "install": "Create the ledger and the datasets' tables.",
+    "doctor": "Check the servers, and suggest fixes.",
+    "load": "Load a file into a dataset.",
+    "plan": "Show what is due to move.",
+    "run": "Move it now, ahead of the schedule.",
+    "status": "Show what is running, and where the data is.",
+    "query": "Query all tiers with SQL.",
+    "backup": "Back up a store now.",
+    "drill": "Test a recovery, and measure its RPO and RTO.",
+    "down": "Stop everything, and keep the data.",
+}
+"""What `tiering` alone shows."""
+_ADVICE = {
+    ("start",): "`tiering up` starts everything, and `tiering stack start SERVER` one server.",
+    ("stop",): "`tiering down` stops everything, and `tiering stack stop SERVER` one server.",
+    ("restart",): "Run `tiering down`, and then `tiering up`.",
+    ("log", "logs"): "The servers' logs are in .stack/logs/. A run's log is in Prefect's UI, which `tiering up` names.",
+    ("dataset", "datasets", "tables", "list", "ls"): (
+        "`tiering status` shows the datasets that have data, and `tiering query 'SHOW TABLES'` those that SQL can read."
+    ),
+    ("move", "archive"): "`tiering plan` shows the moves that are due, and `tiering run` makes them.",
+    ("help",): "`tiering --help` lists the commands.",
+    ("version",): "Run `tiering --version`.",
+}
+"""For the commands of other programs, where a similar spelling would be a wrong suggestion."""
 EXAMPLES = "\n\n\b\nExamples:\n"
 """Separates description and examples in a command's help. The help formatter does not rewrap a paragraph after \\b."""
 
@@ -135,6 +164,7 @@ class LazyCommands(Mapping[str, Any]):
             group.add_typer(command, name=name)
         else:
             group.command(name)(command)
+        accept_both_forms(group)
         click_group: Any = get_command(group)
         _format_help(click_group.commands[name])
         return click_group.commands[name]
@@ -165,6 +195,22 @@ class _RootGroup(TyperGroup):
         """List the names without importing the commands, so that completion builds only those that match."""
         return list(COMMANDS)
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find a command, or say which one does what its name suggests."""
+        for names, advice in _ADVICE.items():
+            if args[0] in names and not ctx.resilient_parsing:
+                ctx.fail(f"No such command {args[0]!r}. {advice}")
+        return super().resolve_command(ctx, args)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Show the first commands if none is given. Shell completion has no arguments either, and goes on."""
+        if not args and not ctx.resilient_parsing:
+            output.note("Usage: tiering COMMAND [ARGS]...\n\nThe first commands, in the order in which you need them:")
+            output.notes(f"  {name:<9}{purpose}" for name, purpose in FIRST_WEEK.items())
+            output.note("\n`tiering --help` lists all commands, and `tiering COMMAND --help` has examples.")
+            raise typer.Exit(output.BAD_ARGUMENTS)
+        return super().parse_args(ctx, args)
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """List the commands by task, with all summaries aligned."""
         width = max(map(len, COMMANDS))
@@ -177,7 +223,6 @@ class _RootGroup(TyperGroup):
 app = typer.Typer(
     name="tiering",
     cls=_RootGroup,
-    no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
     context_settings={"max_content_width": 120},
@@ -204,6 +249,8 @@ def _root(
     Settings come from TIERING_* environment variables and from `.env`, which `tiering up` writes. Exit codes: 0
     success, 1 failure, 2 invalid arguments or settings, 3 a check found differences, 130 interrupted.
     `tiering docs PATH` prints a page of the manual that a message cites.
+
+    Name a dataset with --dataset and a store with --store, or just by its name: `tiering plan market_bars`.
     """
 
 

@@ -45,6 +45,7 @@ from .retries import retry_patiently as retry_patiently
 from .retries import retry_while_moving as retry_while_moving
 from .runs.due_moves import DueMovesResult as DueMovesResult
 from .runs.due_moves import list_expiring_units as list_expiring_units
+from .runs.due_moves import preview_due_moves as preview_due_moves
 from .runs.due_moves import run_due_moves as run_due_moves
 from .runs.in_place import begin_groups as begin_groups
 from .runs.in_place import prepare_dataset as prepare_dataset

@@ -37,6 +37,7 @@ def run(
     transition: Annotated[Planned, typer.Argument(help="The kind of move to run.")],
     dataset: OneDataset = None,
     at: At = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the moves, and change nothing.")] = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
@@ -48,6 +49,7 @@ def run(
     Examples:
         tiering run hot-to-warm
         tiering run warm-to-cold --dataset market_bars
+        tiering run expire --dry-run
     """
     from tiering.lifecycle import run_due_moves
     from tiering.settings import load_settings
@@ -58,6 +60,9 @@ def run(
     with open_current_stores() as stores:
         chosen = choose_datasets(stores.policies, None, dataset, has_mongo=bool(settings.hot_mongo_url))
         targets = select_families(stores.policies, [target.name for target in chosen])
+        if dry_run:
+            _show_dry_run(stores, targets, transition, now, as_json)
+            return
         if transition is Transition.EXPIRE:
             confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
         expire_tenants = partial(tenants.run_expiry, stores, now)
@@ -73,6 +78,23 @@ def run(
             reconcile_if_routine,
         )
     _show_run(transition, now, result, as_json)
+
+
+def _show_dry_run(
+    stores: Stores, datasets: Sequence[Dataset], transition: Transition, now: datetime, as_json: bool
+) -> None:
+    from tiering.lifecycle import preview_due_moves
+
+    report = preview_due_moves(stores, datasets, transition, now, partial(tenants.preview_expiry, stores, now))
+    moves = report.due
+    rows = [(move.unit.name, move.transition, move.row_count, format_bytes(move.size_bytes)) for move in moves]
+    table = output.Table(f"would move at {format_time(now)}", ["unit", "transition", "rows", "size"], rows)
+    problems = list(dict.fromkeys(report.problems.values()))
+    document = {"now": now, "dry_run": True, "moves": moves, "failed": problems}
+    tenants.emit_with_expiries(document, report.tenant_expiries, as_json, table)
+    output.notes(f"{text}." for text in report.describe_waits())
+    output.exit_on_problems(problems)
+    output.note("Nothing was changed. `tiering plan` also shows the time, space and cost, and why other units stay.")
 
 
 def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_json: bool) -> None:

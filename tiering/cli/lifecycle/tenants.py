@@ -26,11 +26,14 @@ def run_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
 def preview_expiries(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> list[TenantExpiry]:
     """Count what would expire by tenant in the families of these datasets."""
     names = dict.fromkeys(dataset.root.name for dataset in datasets if dataset.root.tenant_retention)
-    if not names:
-        return []
+    return [preview_expiry(stores, now, name) for name in names]
+
+
+def preview_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
+    """Count what a dataset's `tenant_retention` would delete."""
     from tiering.deletion import expire_tenants
 
-    return [expire_tenants(stores, name, now, now, actor(), dry_run=True) for name in names]
+    return expire_tenants(stores, dataset, now, now, actor(), dry_run=True)
 
 
 def emit_with_expiries(

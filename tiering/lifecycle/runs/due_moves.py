@@ -75,6 +75,18 @@ def run_due_moves(
     return DueMovesResult(report, steps.conflict_warnings, steps.expiry_warnings, usages)
 
 
+def preview_due_moves(
+    stores: Stores,
+    datasets: Sequence[Dataset],
+    transition: Transition,
+    now: datetime,
+    preview_tenants: Callable[[str], TenantExpiry],
+) -> RunReport:
+    """Plan a transition for whole families, as a flow's dry run does. Read-only."""
+    run = MoveRun(InPlaceSteps(stores, now, owner=""), dry_run=True, expire_tenants=preview_tenants)
+    return run.run(datasets, [transition])
+
+
 def list_expiring_units(
     stores: Stores, datasets: Sequence[Dataset], now: datetime
 ) -> list[tuple[str, int | None, int | None]]:

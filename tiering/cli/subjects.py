@@ -1,0 +1,82 @@
+"""One way to name a dataset or a store in every command: `--dataset NAME` and `--store NAME`, or just the name.
+
+A command declares its subject once, as an argument or as an option. The other form is rewritten to the declared one.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any
+
+import typer
+from typer.core import TyperCommand
+
+OPTIONS = ("--dataset", "--store")
+_OPTION_OF_ARGUMENT = {"dataset": "--dataset", "subject": "--dataset", "table": "--dataset", "store": "--store"}
+
+
+class SubjectCommand(TyperCommand):
+    """A command that accepts its dataset or store in both forms."""
+
+    def __init__(self, *args: Any, **attributes: Any) -> None:
+        super().__init__(*args, **attributes)
+        self._arguments: list[Any] = [p for p in self.params if p.param_type_name == "argument"]
+        options: list[Any] = [p for p in self.params if p.param_type_name == "option"]
+        self._value_options = {word for option in options if not option.is_flag for word in option.opts}
+        self._positions: dict[str, int] = {}
+        for position, argument in enumerate(self._arguments):
+            # The `unit` of `release` may be a whole dataset, unlike that of other commands.
+            option = "--dataset" if self.name == "release" else _OPTION_OF_ARGUMENT.get(argument.name)
+            if option and option not in self._value_options:
+                self._positions[option] = position
+                argument.help += f" Also as {option}."
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the command line, with its subject in the declared form."""
+        return super().parse_args(ctx, self._respell(args))
+
+    def _respell(self, words: list[str]) -> list[str]:
+        """Return the words in the declared form. A subject that is named twice remains an error for the parser."""
+        options, arguments = self._split(words)
+        if any(len(option) == 1 and option[0] in self._value_options for option in options):
+            return words  # a value is missing
+        option_words = []
+        for name, *value in options:
+            if name not in self._positions:
+                option_words += [name, *value]
+            elif value:
+                arguments.insert(self._positions[name], value[0])
+            else:
+                raise typer.BadParameter("it needs a name", param_hint=name)
+        unused_options = self._value_options.intersection(OPTIONS).difference(option[0] for option in options)
+        # After `load FILE…` or `verify [ID]`, a bare name could be either.
+        has_fixed_arguments = all(argument.required and argument.nargs == 1 for argument in self._arguments)
+        if len(unused_options) == 1 and has_fixed_arguments and len(arguments) == len(self._arguments) + 1:
+            option_words += [*unused_options, arguments.pop()]
+        return [*option_words, "--", *arguments] if arguments else option_words
+
+    def _split(self, words: list[str]) -> tuple[list[list[str]], list[str]]:
+        """Separate the options, each with its value, from the arguments."""
+        options = []
+        arguments: list[str] = []
+        remaining = iter(words)
+        for word in remaining:
+            name, equals, value = word.partition("=")
+            if word == "--":
+                arguments += remaining
+            elif name in self._value_options or name in self._positions:
+                options.append([name, value] if equals else [name, *islice(remaining, 1)])
+            elif word.startswith("-") and word != "-":
+                options.append([word])
+            else:
+                arguments.append(word)
+        return options, arguments
+
+
+def accept_both_forms(app: typer.Typer) -> None:
+    """Make each command of a group, and of its subgroups, a `SubjectCommand`."""
+    for command in app.registered_commands:
+        command.cls = SubjectCommand
+    for group in app.registered_groups:
+        if group.typer_instance:
+            accept_both_forms(group.typer_instance)
