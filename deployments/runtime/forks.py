@@ -40,6 +40,7 @@ PRELOADED = (
     *("prefect.cli.worker", "prefect.workers.process"),  # the workers then share their pages
     "anyio._backends._asyncio",
     *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.api"),
+    *("tiering.lifecycle.table_effects", "tiering.lifecycle.document_effects"),
     *("tiering.stores.mongo.documents", "tiering.stores.lake.tables", "pyiceberg.io.pyarrow"),
     "sqlalchemy.dialects.postgresql",
     *(

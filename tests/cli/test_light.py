@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import closing
 from pathlib import Path
 
+import psycopg2
 import pytest
 
 from tests.support.commands import AT, Run, environment
+from tests.support.setups.few_datasets import write_policy
 from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import run_program
 from tiering.settings import Settings
@@ -84,6 +87,27 @@ def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_p
     assert "pyiceberg.io.pyarrow" in found, "a file was committed"
     found = imported_by(tmp_path, fresh_settings, "query", "SELECT count(*) FROM market_bars")
     assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
+
+
+@pytest.mark.slow
+def test_policy_of_tables_imports_no_other_driver_and_an_idle_run_no_arrow(run, fresh_settings, tmp_path, monkeypatch):
+    policy = write_policy(tmp_path / "policies.yaml", "market_bars")
+    monkeypatch.setenv("TIERING_POLICIES", policy)
+    monkeypatch.delenv("TIERING_HOT_MONGO_URL")
+    monkeypatch.delenv("TIERING_WARM_MONGO_URL")
+    assert run("install", "--at", AT).returncode == 0
+
+    def packages_of(*words):
+        return packages(imported_by(tmp_path, None, *words))
+
+    unneeded = {"pymongo", "redis", "boto3", "numba", "pyarrow"}
+    assert not packages_of("status") & unneeded
+    assert not packages_of("plan") & unneeded
+    assert not packages_of("run", "hot-to-warm", "--at", AT) & unneeded
+    with closing(psycopg2.connect(fresh_settings.hot_pg_url.get_secret_value())) as connection, connection:
+        statement = "INSERT INTO hot.market_bars VALUES ('A', 'US', '1m', %s, 1, 1, 1, 1, 1, 1, 'test')"
+        connection.cursor().executemany(statement, [["2024-05-01T15:00Z"], [AT]])
+    assert packages_of("run", "hot-to-warm", "--at", AT) & unneeded == {"numba", "pyarrow"}
 
 
 PRESSES_CTRL_C = """

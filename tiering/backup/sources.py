@@ -27,6 +27,8 @@ def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
 
         return servers_of(settings.hot_pg_url, settings.warm_pg_url, addresses_of)
     if store is StoreName.MONGODB:
+        if not settings.hot_mongo_url and not settings.warm_mongo_url:
+            return {}
         from tiering.stores.mongo.server.connection import url_addresses
 
         return servers_of(settings.hot_mongo_url, settings.warm_mongo_url, url_addresses)

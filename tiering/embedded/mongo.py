@@ -6,15 +6,15 @@ import contextlib
 import secrets
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
-
-from pymongo import MongoClient
-from pymongo.errors import OperationFailure, PyMongoError
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from tiering.embedded.ports import is_port_open
 from tiering.embedded.processes import ServerCommand, bare_environment
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import StackState, write_private
+
+if TYPE_CHECKING:  # functions import the driver: a stack without this server, and `tiering status`, do not need it
+    from pymongo import MongoClient
 
 USER = "tiering"
 REPLICA_SET = "tiering"
@@ -35,7 +35,7 @@ _INVALID_CONFIG = 93
 _NOT_INITIATED = 94
 _ELECTION_FAILED = 125
 
-Client = MongoClient[dict[str, Any]]
+Client: TypeAlias = "MongoClient[dict[str, Any]]"
 
 
 class EmbeddedMongo:
@@ -96,6 +96,8 @@ class EmbeddedMongo:
 
     def is_ready(self) -> bool:
         """Run the next setup step, if any, and return whether the server accepts requests."""
+        from pymongo.errors import PyMongoError
+
         if self.is_listening():
             with contextlib.suppress(PyMongoError), self.connect_as_member() as client:
                 return self._advance_setup(client, client.admin.command("hello"))
@@ -103,6 +105,8 @@ class EmbeddedMongo:
 
     def apply_password(self, notify_clients: Callable[[], None]) -> None:
         """Change the user's password. Open connections are not affected."""
+        from pymongo import MongoClient
+
         with MongoClient[dict[str, Any]](self._working_url() or self.url("admin")) as client:
             client.admin.command("ping")
             notify_clients()
@@ -167,6 +171,8 @@ def voter_with_host(config: dict[str, Any], host: str) -> dict[str, Any]:
 
 def is_outside_set(client: Client) -> bool:
     """Check whether a server has no configuration or is not in it, as opposed to still loading it."""
+    from pymongo.errors import OperationFailure
+
     try:
         client.admin.command("replSetGetStatus")
     except OperationFailure as exc:
@@ -176,6 +182,8 @@ def is_outside_set(client: Client) -> bool:
 
 def _step_up(client: Client) -> bool:
     """Call an election now instead of after the election timeout; False if the server may not be elected."""
+    from pymongo.errors import OperationFailure
+
     try:
         client.admin.command("replSetStepUp")
     except OperationFailure as exc:
@@ -186,11 +194,15 @@ def _step_up(client: Client) -> bool:
 
 
 def _connect(url: str) -> Client:
+    from pymongo import MongoClient
+
     return MongoClient(url, directConnection=True, serverSelectionTimeoutMS=300, connectTimeoutMS=1000)
 
 
 def _can_log_in(url: str) -> bool:
     """Return whether the server responds and accepts the URL's login; the driver authenticates before any command."""
+    from pymongo.errors import PyMongoError
+
     with contextlib.suppress(PyMongoError), _connect(url) as client:
         client.admin.command("ping")
         return True

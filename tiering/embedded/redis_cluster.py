@@ -12,12 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
-
-from redis import Redis
-from redis.backoff import NoBackoff
-from redis.exceptions import AuthenticationError, RedisError
-from redis.retry import Retry
+from typing import TYPE_CHECKING, Any
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.processes import ServerCommand, bare_environment
@@ -27,6 +22,9 @@ from tiering.embedded.state import StackState, write_private
 from tiering.model.hash_slots import SLOTS
 from tiering.settings import load_server_settings
 from tiering.stores.redis.topology import ClusterNode, cluster_nodes
+
+if TYPE_CHECKING:  # functions import the driver: a stack without this server, and `tiering status`, do not need it
+    from redis import Redis
 
 MASTERS = 3
 NODES = 2 * MASTERS
@@ -133,6 +131,8 @@ class RedisCluster:
 
     def connect(self, node: str) -> Redis:
         """Connect to one node, such as "redis-2". During a rotation, the former password is tried too."""
+        from redis.exceptions import AuthenticationError
+
         port = self._state.port(node)
         client = connect_node(port, self._state.secret("redis"))
         old_password = self._state.former_secret("redis")
@@ -172,6 +172,8 @@ class RedisCluster:
 
     def is_ready(self) -> bool:
         """Return whether every node responds to PING."""
+        from redis.exceptions import RedisError
+
         try:
             return all(self._call(node, "PING") for node in self._nodes)
         except RedisError:
@@ -287,6 +289,8 @@ class RedisCluster:
         nodes: Sequence[str] | None = None,
     ) -> None:
         """Wait until `test` holds for every node. `repeat` periodically repeats commands that Redis may abandon."""
+        from redis.exceptions import RedisError
+
         progress = WaitProgress(partial(self._state.pids, self._nodes))
         repeated_at = time.monotonic()
         while True:
@@ -334,6 +338,10 @@ class RedisCluster:
 
 def connect_node(port: int, password: str, timeout: float = 10) -> Redis:
     """Create a client for a local node. It never retries, because cluster commands are not all idempotent."""
+    from redis import Redis
+    from redis.backoff import NoBackoff
+    from redis.retry import Retry
+
     return Redis(
         port=port, password=password, socket_timeout=timeout, retry=Retry(NoBackoff(), 0), decode_responses=True
     )

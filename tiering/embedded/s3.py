@@ -8,11 +8,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import boto3
-from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from tiering.embedded.certificates import make_certificate
 from tiering.embedded.processes import ServerCommand, bare_environment
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import StackState, write_private
@@ -60,6 +57,8 @@ class EmbeddedS3:
 
     def prepare(self) -> None:
         """Create the directories, and the secret and certificate with which the components authenticate each other."""
+        from tiering.embedded.certificates import make_certificate  # slow, and needed only for a start
+
         (self._data / "sockets").mkdir(parents=True, exist_ok=True)
         is_changing = self._state.former_secret(self.name) is not None
         if is_changing:
@@ -147,6 +146,9 @@ class EmbeddedS3:
 @functools.lru_cache(maxsize=8)
 def _client(url: str, access_key: str, secret_key: str, process: int, attempts: int) -> Any:
     """Build a client once per process: loading boto3's S3 model takes longer than most requests."""
+    import boto3
+    from botocore.config import Config  # slow, and `tiering status` needs no client
+
     return boto3.client(
         "s3",
         endpoint_url=url,

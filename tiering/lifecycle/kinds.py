@@ -1,7 +1,8 @@
 """`DatasetKind`: what moves, undo, untier, deletes and the sweep do differently for tables, documents and files.
 
-This module imports every transition, and with them Arrow. What planning needs (planning/, definitions/, space/), and
-what the transitions call themselves (install.py), therefore keeps its own variants and selects with `select_by_kind`.
+Methods import the transitions, so that a run with nothing due loads no Arrow, and one of tables no MongoDB driver.
+What the transitions call themselves (install.py, planning/, definitions/, space/) would make an import cycle with this
+module. It keeps its own variants and selects with `select_by_kind`.
 """
 
 from __future__ import annotations
@@ -9,36 +10,18 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from tiering import errors
-from tiering.lifecycle import resolve
-from tiering.lifecycle.checkpoints.trial import require_runnable_suite
 from tiering.lifecycle.documents import locations
-from tiering.lifecycle.documents import retire as document_retirement
-from tiering.lifecycle.documents.hot_to_cold import DocumentHotToCold, goes_directly_to_lake
-from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
-from tiering.lifecycle.documents.merge import DocumentMerge
-from tiering.lifecycle.documents.rehydrate import DocumentReadCopies
-from tiering.lifecycle.documents.undo import DocumentUndo
-from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
 from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.files import FileTransition
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.lake.archive import LakeObjectArchival
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.read_copies import ReadCopies, TableReadCopies
-from tiering.lifecycle.retention.expire import DocumentExpiry, TableExpiry
 from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
-from tiering.lifecycle.tables import hot_to_warm
-from tiering.lifecycle.tables.compress import TableCompression
-from tiering.lifecycle.tables.hot_to_warm import TableHotToWarm
-from tiering.lifecycle.tables.merge import TableMerge
-from tiering.lifecycle.tables.seal import find_sealed_table
-from tiering.lifecycle.tables.undo import TableUndo
-from tiering.lifecycle.tables.warm_to_cold import TableWarmToCold
 from tiering.lifecycle.undo_effects import UndoEffects
 from tiering.model import Dataset, State, Transition, Unit
 from tiering.model.buckets import is_object_url
@@ -48,18 +31,19 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
+if TYPE_CHECKING:
+    from tiering.lifecycle.read_copies import ReadCopies
+
 
 class DatasetKind:
     """The primitives of one kind of dataset. The defaults suit data that stays in its bucket.
 
     Attributes:
         has_rows: whether it has rows or documents, which move from a database to the lake.
-        transitions: what implements each transition.
         guarded_steps: the steps that need the high-water marks of `changed_stores` to agree with the ledger.
     """
 
     has_rows = False
-    transitions: Mapping[Transition, TransitionEffects]
     guarded_steps: tuple[MoveStep, ...] = (MoveStep.COMMIT,)
 
     @property
@@ -72,9 +56,13 @@ class DatasetKind:
         """What creates and drops the read copies of its cold units. Only for a kind that `has_rows`."""
         raise NotImplementedError
 
+    def load_transitions(self) -> Mapping[Transition, TransitionEffects]:
+        """Import and return what implements each transition."""
+        raise NotImplementedError
+
     def effects_of(self, context: MoveContext) -> TransitionEffects:
         """Return what implements a move."""
-        return self.transitions[context.record.transition]
+        return self.load_transitions()[context.record.transition]
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
@@ -122,16 +110,23 @@ class DatasetKind:
 
 class _TableKind(DatasetKind):
     has_rows = True
-    undo = TableUndo()
-    read_copies = TableReadCopies()
-    transitions: Mapping[Transition, TransitionEffects] = {
-        Transition.HOT_TO_WARM: TableHotToWarm(),
-        Transition.MERGE: TableMerge(),
-        Transition.COMPRESS: TableCompression(),
-        Transition.WARM_TO_COLD: TableWarmToCold(),
-        Transition.ARCHIVE: LakeObjectArchival(),
-        Transition.EXPIRE: TableExpiry(read_copies),
-    }
+
+    @property
+    def undo(self) -> UndoEffects:
+        from tiering.lifecycle.table_effects import UNDO
+
+        return UNDO
+
+    @property
+    def read_copies(self) -> ReadCopies:
+        from tiering.lifecycle.table_effects import READ_COPIES
+
+        return READ_COPIES
+
+    def load_transitions(self) -> Mapping[Transition, TransitionEffects]:
+        from tiering.lifecycle.table_effects import TRANSITIONS
+
+        return TRANSITIONS
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         if context.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
@@ -141,12 +136,16 @@ class _TableKind(DatasetKind):
         return _with_lake(context.record, marks.stores_of(context.stores, context.dataset))
 
     def require_suite(self, context: MoveContext) -> None:
+        from tiering.lifecycle.checkpoints.trial import require_runnable_suite
+
         if context.record.transition is Transition.WARM_TO_COLD:
             require_runnable_suite(context.dataset, context.stored_columns(), context.stores.warm)
         else:
             require_runnable_suite(context.dataset, context.columns(), context.stores.hot)
 
     def retire_source(self, context: MoveContext) -> None:
+        from tiering.lifecycle.tables import hot_to_warm
+
         _retire_unless_locked(hot_to_warm.retire_source, context)
 
     def retire_leftover_sources(
@@ -167,6 +166,8 @@ class _TableKind(DatasetKind):
         return len(unretired)
 
     def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        from tiering.lifecycle.tables.seal import find_sealed_table
+
         if stores.is_one_database:  # the commit retires the source in its own transaction
             return False
         table = find_sealed_table(stores, dataset, unit)
@@ -178,6 +179,8 @@ class _TableKind(DatasetKind):
 
     def has_leftover_copy(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
         # Any sealed table counts: an untier that is killed between its two commits leaves one that is no move's source.
+        from tiering.lifecycle.tables.seal import find_sealed_table
+
         return not stores.is_one_database and bool(find_sealed_table(stores, dataset, unit))
 
     def forget_emptied_unit(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
@@ -198,29 +201,43 @@ class _TableKind(DatasetKind):
 
 class _DocumentKind(DatasetKind):
     has_rows = True
-    undo = DocumentUndo()
-    read_copies = DocumentReadCopies()
-    transitions: Mapping[Transition, TransitionEffects] = {
-        Transition.HOT_TO_WARM: DocumentHotToWarm(),
-        Transition.MERGE: DocumentMerge(),
-        Transition.WARM_TO_COLD: DocumentWarmToCold(),
-        Transition.ARCHIVE: LakeObjectArchival(),
-        Transition.EXPIRE: DocumentExpiry(read_copies),
-    }
     # Documents are written to the warm collection before the commit. After a restore, a repeated move could overwrite
     # documents there that the ledger does not know.
     guarded_steps = tuple(MoveStep)
 
+    @property
+    def undo(self) -> UndoEffects:
+        from tiering.lifecycle.document_effects import UNDO
+
+        return UNDO
+
+    @property
+    def read_copies(self) -> ReadCopies:
+        from tiering.lifecycle.document_effects import READ_COPIES
+
+        return READ_COPIES
+
+    def load_transitions(self) -> Mapping[Transition, TransitionEffects]:
+        from tiering.lifecycle.document_effects import TRANSITIONS
+
+        return TRANSITIONS
+
     def effects_of(self, context: MoveContext) -> TransitionEffects:
+        from tiering.lifecycle.documents.hot_to_cold import DocumentHotToCold, goes_directly_to_lake
+
         return DocumentHotToCold() if goes_directly_to_lake(context) else super().effects_of(context)
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         return _with_lake(context.record, marks.stores_of(context.stores, context.dataset))
 
     def require_suite(self, context: MoveContext) -> None:
+        from tiering.lifecycle.checkpoints.trial import require_runnable_suite
+
         require_runnable_suite(context.dataset, document_columns(context.dataset), context.stores.hot)
 
     def check_conflicts(self, stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool) -> int:
+        from tiering.lifecycle import resolve
+
         return resolve.check_if_due(stores, dataset, now, owner, is_forced=is_forced)
 
     def prepare_seal(self, context: MoveContext) -> None:
@@ -246,6 +263,8 @@ class _DocumentKind(DatasetKind):
                     )
 
     def retire_source(self, context: MoveContext) -> None:
+        from tiering.lifecycle.documents import retire as document_retirement
+
         _retire_unless_locked(document_retirement.retire_source, context)
 
     def retire_leftover_sources(
@@ -274,10 +293,8 @@ class _DocumentKind(DatasetKind):
 
 
 class _FileKind(DatasetKind):
-    transitions: Mapping[Transition, TransitionEffects] = {
-        Transition.ARCHIVE: FileTransition(),
-        Transition.EXPIRE: FileTransition(),
-    }
+    def load_transitions(self) -> Mapping[Transition, TransitionEffects]:
+        return {Transition.ARCHIVE: FileTransition(), Transition.EXPIRE: FileTransition()}
 
 
 def kind_of(dataset: Dataset) -> DatasetKind:

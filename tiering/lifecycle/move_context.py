@@ -26,7 +26,6 @@ from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
 from tiering.stores.ledger.survey import previous_unit_rows
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 from tiering.stores.postgres.pieces import SplitRelation, split_relation
@@ -180,6 +179,8 @@ def fingerprint_relation(
     Raises:
         CommitConflict: the table changed meanwhile.
     """
+    from tiering.stores.postgres import fingerprint as pghash  # imports Arrow and numba
+
     hashed_columns = compared_columns(dataset, columns)
     hash_piece = partial(pghash.fingerprint, columns=hashed_columns, key=dataset.key, version=version)
     return sum_piece_fingerprints(split_relation(database, relation, subject), hash_piece)

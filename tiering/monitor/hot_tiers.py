@@ -80,7 +80,7 @@ class _HotTableTier(HotTier):
 class _HotDocumentTier(HotTier):
     @override
     def is_configured(self) -> bool:
-        return self.stores.hot_documents.is_configured
+        return self.stores.has_hot_mongo
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:

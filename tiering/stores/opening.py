@@ -51,6 +51,8 @@ class Stores:
     lake_bucket: str
     open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
     """Returns the hot and the warm MongoDB. A query of tables does not import their driver."""
+    has_mongo: bool
+    """Whether a hot or a warm MongoDB is configured, known without their driver."""
     is_one_database: bool
     scratch_dir: Path | None
     heat: HeatCounters
@@ -73,6 +75,11 @@ class Stores:
     def lake(self) -> IcebergLake:
         """The lake. Imported on first use, because that takes a second and many commands do not need it."""
         return self.open_lake()
+
+    @property
+    def has_hot_mongo(self) -> bool:
+        """Whether the hot MongoDB is configured. Without any MongoDB, its driver is not imported."""
+        return self.has_mongo and self.hot_documents.is_configured
 
     @property
     def hot_documents(self) -> MongoDatabase:
@@ -144,6 +151,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             files=files,
             lake_bucket=settings.lake_bucket,
             open_documents=open_guarded_documents,
+            has_mongo=bool(settings.hot_mongo_url or settings.warm_mongo_url),
             is_one_database=settings.is_one_database,
             scratch_dir=settings.scratch_dir,
             heat=heat,

@@ -122,7 +122,7 @@ def compact(
     with open_current_stores() as stores:
         if dry_run:
             warn_if_diverged(stores)
-        for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.hot_documents.is_configured):
+        for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.has_hot_mongo):
             try:
                 results += compact_dataset(stores, target, actor(), dry_run=dry_run)
             except errors.TieringError as exc:

@@ -356,7 +356,7 @@ def placement(
     results = []
     problems: list[errors.TieringError] = []
     with open_current_stores() as stores:
-        for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.hot_documents.is_configured):
+        for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.has_hot_mongo):
             try:
                 results.append(place_dataset(stores, target, now, actor(), dry_run=not apply))
             except errors.StoreUnavailable:

@@ -21,8 +21,6 @@ from pathlib import Path
 from typing import Any
 
 from pydantic import SecretStr
-from pymongo import MongoClient
-from pymongo.errors import PyMongoError
 
 from tiering.embedded.binaries import find_secantus
 from tiering.embedded.mongo import USER, EmbeddedMongo
@@ -123,6 +121,9 @@ def _secantus_command(state: StackState, program: Path) -> ServerCommand:
 
 def _find_url(state: StackState) -> str | None:
     """Find the URL that the old server accepts; None while it does not answer."""
+    from pymongo import MongoClient
+    from pymongo.errors import PyMongoError
+
     passwords = [state.secret("mongo"), state.former_secret("mongo")]
     logins = [f"{USER}:{password}@" for password in passwords if password]
     for login in logins if (state.directory / "mongo" / "has-user").exists() else [""]:

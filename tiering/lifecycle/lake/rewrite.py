@@ -21,7 +21,7 @@ from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.lake.contents import fingerprint_file
 from tiering.lifecycle.move_context import MoveContext, compared_columns, require_equal_fingerprints
 from tiering.lifecycle.schema.columns import recorded_fingerprint
-from tiering.lifecycle.schema.defaults import default_row, with_defaults
+from tiering.lifecycle.schema.default_rows import default_row, with_defaults
 from tiering.model import EXACT_COLUMN, FINGERPRINT_VERSION, Column, ColumnPrint, Dataset, Fingerprint, Form, State
 from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json

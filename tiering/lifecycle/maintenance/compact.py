@@ -34,7 +34,7 @@ from tiering.lifecycle.plan.compact import (
     plan_groups,
 )
 from tiering.lifecycle.schema.columns import read_layout, record_layout
-from tiering.lifecycle.schema.defaults import default_row, with_defaults
+from tiering.lifecycle.schema.default_rows import default_row, with_defaults
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.policy.traits import dataset_traits
 from tiering.stores.arrow.pages import open_parquet

@@ -13,9 +13,7 @@ from dataclasses import replace
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.times import record_format
-from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.lake.lake_file import withdraw_object
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
@@ -114,6 +112,8 @@ class DocumentExpiry(UnitExpiry):
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
+        from tiering.lifecycle.documents import collections  # imports MongoDB's driver
+
         if context.unit_record().tier is not Tier.EXPIRED:
             return super().copy(context)
         source = collections.hot_collection_of(context)
@@ -129,6 +129,9 @@ class DocumentExpiry(UnitExpiry):
         )
 
     def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveDetails:
+        from tiering.lifecycle.documents import collections  # imports MongoDB's driver
+        from tiering.lifecycle.documents.trash import trash_location
+
         if unit.tier is Tier.COLD:
             # The records of its superseded documents stay until the sweep, because an undo returns the file as it is.
             _retire_object(context, connection, unit)

@@ -17,7 +17,6 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.schema.columns import record_layout, wanted_columns
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import Dataset
-from tiering.stores.arrow.sizes import split_by_size
 from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -112,6 +111,8 @@ class BatchConnection:
 
     def iter_positions(self, table: str, where: sql.Composable) -> Iterator[list[str]]:
         """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot."""
+        from tiering.stores.arrow.sizes import split_by_size  # imports Arrow
+
         with self.transaction() as connection:
             size = _row_size(connection, table) if has_toast_data(connection, table) else sql.SQL("0")
             execute(connection, "SET LOCAL enable_seqscan = off")  # a cursor's plan would favor a quick first row

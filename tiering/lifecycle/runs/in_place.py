@@ -11,12 +11,12 @@ from multiprocessing.pool import ThreadPool
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveGroup, group_moves
 from tiering.lifecycle.planning import table_search
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.retention import unusual_expiry
-from tiering.lifecycle.retention.expire import find_family_expiries
 from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.lifecycle.space.budget import begin_wave, record_wait
 from tiering.lifecycle.steps import run_group
@@ -78,6 +78,8 @@ def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: i
 
 def take_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
     """Read the results of one dataset's moves, and of the expiries that committed with them."""
+    from tiering.lifecycle.retention.expire import find_family_expiries  # imports Arrow
+
     return lifecycle.read_receipts(stores, [*move_ids, *find_family_expiries(stores, move_ids)])
 
 
@@ -131,6 +133,8 @@ class InPlaceSteps:
     def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
         """Move the groups."""
         lanes = min(self._lanes(groups[0].dataset), len(groups))
+        # Imports take seconds, which no lease should wait for, and Ctrl-C reaches only this thread.
+        kind_of(lifecycle.require_dataset(self.stores, groups[0].dataset)).load_transitions()
         if lanes == 1:
             for group in groups:
                 on_end(self._move_group(group))

@@ -9,10 +9,10 @@ from .creation import has_file_datasets as has_file_datasets
 from .creation import locked_datasets as locked_datasets
 from .creation import require_own_stores as require_own_stores
 from .creation import require_sources as require_sources
+from .default_rows import default_row as default_row
+from .default_rows import exact_defaults as exact_defaults
 from .defaults import UNKNOWN_REMEDY as UNKNOWN_REMEDY
-from .defaults import default_row as default_row
 from .defaults import describe_unknown_default as describe_unknown_default
-from .defaults import exact_defaults as exact_defaults
 from .dropped_tables import DROPPED_TABLE_GUIDE as DROPPED_TABLE_GUIDE
 from .dropped_tables import describe_drop as describe_drop
 from .dropped_tables import find_dropped_relative as find_dropped_relative

@@ -22,7 +22,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import IO
 
-import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
@@ -32,7 +31,6 @@ from tiering.lifecycle.schema.defaults import resolve_initial_defaults
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.model import Column, Dataset, Fingerprint, Kind, LakeColumn
 from tiering.policy.inventory import COLUMNS_MAX
-from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import (
     WantedColumn,
     find_missing_types,
@@ -330,6 +328,10 @@ def recorded_fingerprint(
     Omits columns that are no longer known, and `real` columns widened to `double precision`, whose hashes differ.
     Rewinds the file.
     """
+    import pyarrow as pa  # a run with nothing due does not need it
+
+    from tiering.stores.arrow.types import read_file_fields
+
     fields = read_file_fields(file)
     by_file_name = {
         fields[c.field_id].name: c

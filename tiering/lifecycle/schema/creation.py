@@ -12,7 +12,6 @@ from tiering.lifecycle.schema.hot_table import missing_tables_remedy
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.model.buckets import IF_NONE_MATCH
 from tiering.model.text import plural
-from tiering.stores.mongo.errors import missing_url_error
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import FILES
 from tiering.stores.postgres import partitions
@@ -31,7 +30,9 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
     """
     scripted_names = {dataset.name for dataset in stores.policies.datasets if read_schema(stores.policies, dataset)}
     document_datasets = [dataset.name for dataset in datasets if dataset.form is Form.DOCUMENTS]
-    if not stores.hot_documents.is_configured and document_datasets:
+    if document_datasets and not stores.hot_documents.is_configured:
+        from tiering.stores.mongo.errors import missing_url_error  # imports MongoDB's driver
+
         raise missing_url_error(", ".join(document_datasets))
 
     unscripted_tables = [

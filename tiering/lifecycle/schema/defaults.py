@@ -18,24 +18,14 @@ Rejected alternatives:
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Sequence
 from dataclasses import replace
 
-import pyarrow as pa
-from psycopg2 import sql
-
-from tiering.model import EXACT_COLUMN, Column, Dataset, LakeColumn
+from tiering.model import Column, Dataset, LakeColumn
 from tiering.model.text import format_time
-from tiering.stores.arrow.buffers import string_array
-from tiering.stores.arrow.exact import exact_json
-from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.ledger.columns import moved_without_column_until
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres.added_columns import initial_values
-from tiering.stores.postgres.connection import typed_literal
 
 UNKNOWN_REMEDY = "To correct them, INSERT those rows into the hot table again, or use `tiering convert --set`."
 
@@ -75,39 +65,3 @@ def describe_unknown_default(dataset: str, column: Column) -> str:
         f"column {column.name} of {dataset} may be NULL in rows before {format_time(column.unknown_until)}, "
         "which had left the hot table when the column was added and given its values"
     )
-
-
-def default_row(stores: Stores, columns: Sequence[Column]) -> pa.Table:
-    """Return one row of the columns' initial defaults, as a lake file would hold it."""
-    schema = arrow_schema(columns)
-    if all(column.initial_default is None for column in columns):
-        return pa.Table.from_arrays([pa.nulls(1, field.type) for field in schema], schema=schema)
-    default_columns = [column for column in columns if column.initial_default is not None]
-    select_list = sql.SQL(", ").join(
-        sql.SQL("{} AS {}").format(typed_literal(c.initial_default, c.pg_type), sql.Identifier(c.name))
-        for c in default_columns
-    )
-    with closing(stores.warm.connect("read defaults")) as connection:
-        relation = sql.SQL("(SELECT {}) AS defaults").format(select_list)
-        row = pa.Table.from_batches(
-            pgcopy.read_batches(connection, relation, default_columns, subject="column defaults")
-        )
-    arrays = [row[f.name].cast(f.type) if f.name in row.column_names else pa.nulls(1, f.type) for f in schema]
-    return pa.Table.from_arrays(arrays, schema=schema)
-
-
-def exact_defaults(row: pa.Table) -> dict[str, str]:
-    """Return the defaults of a `default_row` that only `_exact` can hold, such as an infinite timestamp."""
-    return dict(json.loads(row[EXACT_COLUMN][0].as_py() or "{}"))
-
-
-def with_defaults(batches: Iterable[pa.RecordBatch], row: pa.Table) -> Iterator[pa.RecordBatch]:
-    """Give each batch the columns of a `default_row` that it lacks."""
-    for batch in batches:
-        arrays = {name: batch.column(name) for name in batch.schema.names}
-        if exact_values := {name: text for name, text in exact_defaults(row).items() if name not in arrays}:
-            cells = arrays[EXACT_COLUMN].to_pylist()
-            arrays[EXACT_COLUMN] = string_array([exact_json(json.loads(cell or "{}") | exact_values) for cell in cells])
-        zero_indices = pa.repeat(0, batch.num_rows)
-        filled_arrays = [arrays[n] if n in arrays else row[n].chunk(0).take(zero_indices) for n in row.column_names]
-        yield pa.RecordBatch.from_arrays(filled_arrays, names=row.column_names)

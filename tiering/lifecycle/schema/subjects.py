@@ -234,7 +234,7 @@ def _survey_collection(stores: Stores, dataset: Dataset, survey: SubjectSurvey) 
         raise errors.SchemaMismatch("search", dataset.name, cause, _FIELD_TYPES)
 
     collation = ""
-    if stores.hot_documents.is_configured:
+    if stores.has_hot_mongo:
         collation = _inspect_hot_documents(stores, dataset, survey)
     else:
         may_have_rows = dataset.collection or list_moved_units(stores, dataset)

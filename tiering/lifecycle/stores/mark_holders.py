@@ -178,6 +178,8 @@ def open_mark_holders(stores: Stores, needs: frozenset[str]) -> dict[str, MarkHo
     holders: dict[str, MarkHolder] = {LAKE: LakeHolder(objects)}
     if not stores.is_one_database:
         holders[HOT_POSTGRES] = PostgresHolder(stores.hot)
+    if not stores.has_mongo:
+        return holders
     hot = stores.hot_documents
     warm = stores.warm_documents
     if hot.is_configured:
