@@ -133,6 +133,14 @@ def test_missing_privilege_opens_with_a_plain_sentence(run, fresh_settings, monk
     assert done.stderr.startswith("The PostgreSQL role lacks a privilege."), done.stderr
 
 
+def test_missing_bucket_opens_with_a_plain_sentence(run, install, monkeypatch):
+    """This takes a read, because the embedded S3 server creates a bucket at the first write."""
+    install("model_artifacts")
+    edit_settings(monkeypatch, "FILES_BUCKET", "$", "-typo")
+    done = run("plan")
+    assert done.stderr.startswith("The S3 bucket does not exist."), done.stderr
+
+
 def test_mistakes_about_s3_open_with_a_plain_sentence(run, install, fresh_settings, monkeypatch):
     """They show at the first move to the lake: `install` works without S3."""
     install("market_bars")
@@ -140,7 +148,6 @@ def test_mistakes_about_s3_open_with_a_plain_sentence(run, install, fresh_settin
         insert_bar(fresh_settings, "market_bars", day)
     assert run("run", "hot-to-warm", "--at", AT).returncode == 0
     for name, pattern, replacement, sentence in (
-        ("LAKE_BUCKET", "$", "-typo", "The S3 bucket does not exist."),
         ("S3_ACCESS_KEY", ".+", "unknown", "S3 does not know the access key."),
         ("S3_SECRET_KEY", ".+", "mistyped", "S3 rejected the secret key."),
         ("S3_URL", PORT, "{closed}", "Cannot connect to S3."),

@@ -27,7 +27,7 @@ def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
 
         return servers_of(settings.hot_pg_url, settings.warm_pg_url, addresses_of)
     if store is StoreName.MONGODB:
-        if not settings.hot_mongo_url and not settings.warm_mongo_url:
+        if settings.hot_mongo_url is None:  # spares the import of the driver
             return {}
         from tiering.stores.mongo.server.connection import url_addresses
 
