@@ -69,6 +69,8 @@ def _install_and_resume(stores: Stores, dataset: Dataset, now: datetime, owner: 
 
 def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: int) -> tuple[list[MoveGroup], str]:
     """Record the plan's moves that fit into the budgets. Return their groups, and the warning of an unusual expiry."""
+    # The imports take seconds. Later, several threads would wait for them while they hold leases.
+    kind_of(lifecycle.require_dataset(stores, plan.dataset)).load_transitions()
     move_ids = begin_wave(stores, plan)
     groups = []
     for moves in group_moves(list(move_ids), lanes):
@@ -133,8 +135,6 @@ class InPlaceSteps:
     def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
         """Move the groups."""
         lanes = min(self._lanes(groups[0].dataset), len(groups))
-        # Imports take seconds, which no lease should wait for, and Ctrl-C reaches only this thread.
-        kind_of(lifecycle.require_dataset(self.stores, groups[0].dataset)).load_transitions()
         if lanes == 1:
             for group in groups:
                 on_end(self._move_group(group))
