@@ -139,3 +139,12 @@ def test_samples_that_cannot_be_recognized_are_refused(install):
     )
     assert "cannot be recognized" in site.tiering(*REMOVE).err
     assert count_hot(site, "positions") > 0
+
+
+@pytest.mark.parametrize("dataset", ["financial_statements", "user_activity", "trading_signals"])
+def test_as_many_rows_are_removed_as_were_written(install, dataset):
+    site = install(dataset)
+    (seeded,) = site.ok(*SEED).json["seeded"]
+    (removed,) = site.ok(*REMOVE).json["removed"]
+    assert removed["rows"] == seeded["rows"] > 0
+    assert site.count(dataset) == 0
