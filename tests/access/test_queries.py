@@ -1,4 +1,4 @@
-"""The queries of docs/guides/queries.md are correct, take one call, and use their indexes regardless of other data."""
+"""The queries of docs/reference/queries.md are correct, take one call, and use their indexes beside other data."""
 
 from __future__ import annotations
 

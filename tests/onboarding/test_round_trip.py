@@ -8,7 +8,7 @@ import pytest
 
 from tests.onboarding.round_trip import round_trip
 from tests.onboarding.tutorial import follow_tutorial
-from tests.runbooks.pages import Shell
+from tests.runbooks.pages import Shell, follows
 from tests.support.seeds import choose_seed
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import Installation
@@ -21,6 +21,13 @@ def test_the_tables_equal_their_twins_and_the_writer_sees_no_error(fresh_setting
     assert {"run", "untier"} <= waits.keys()
 
 
+@follows(
+    "../getting-started/existing-table",
+    "2. Draft a policy",
+    "3. Move the old rows",
+    "4. Query all rows",
+    "5. Bring them back",
+)
 def test_the_tutorial_prints_what_it_says(fresh_settings):
     directory = Path(tempfile.mkdtemp(prefix="tiering-tutorial-"))
     try:

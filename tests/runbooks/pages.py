@@ -10,6 +10,9 @@ Bash runs each command, and its variables, aliases and directory carry over to t
 part of it does. A plain call of `tiering` runs in this process instead, which saves the time of its imports. An SQL
 block is one command for `psql`. The only changes to the text are those that a test passes as `fill`.
 
+In a `console` block, commands begin with `$ `, and what they print is compared with the lines below them
+(`transcripts.py`). `pytest -s` shows the real output, from which to update a page.
+
 `test_claims.py` checks that every command block of every page is claimed by a test.
 """
 
@@ -27,6 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import PIPE, Popen, TimeoutExpired
 
+from tests.runbooks.transcripts import find_difference
 from tests.support.commands import run_in_process
 from tests.support.setups.installation import CommandResult
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
@@ -69,12 +73,14 @@ _executed: set[Command] = set()
 
 @dataclass(frozen=True)
 class Command:
-    """One command of a page, under its nearest heading. `language` is `sh` or `sql`."""
+    """One command of a page, under its nearest heading. `language` is `sh`, `sql` or `console`."""
 
     page: str
     heading: str
     language: str
     text: str
+    output: str | None = None
+    """What a `console` block shows below it."""
 
     @property
     def is_excused(self):
@@ -91,14 +97,29 @@ def sections(page):
     return found
 
 
+def code_block(page, heading, language):
+    """Return the only block in this language under a heading."""
+    [block] = [block for _, found, block in _FENCE.findall(sections(page)[heading]) if found == language]
+    return textwrap.dedent(block)
+
+
 def commands(page, heading):
-    """Return the commands of the `sh` and `sql` blocks under a heading, in order."""
+    """Return the commands of the `sh`, `sql` and `console` blocks under a heading, in order."""
     found = []
     for _, language, block in _FENCE.findall(sections(page)[heading]):
         block = textwrap.dedent(block)
         texts = {"sh": split, "sql": lambda text: [text]}.get(language, lambda _: [])(block)
         found += [Command(page, heading, language, text) for text in texts]
+        if language == "console":
+            found += [Command(page, heading, language, *pair) for pair in split_transcript(block)]
     return found
+
+
+def split_transcript(block):
+    """Split a `console` block into pairs of a command and its output. A final backslash continues a command."""
+    before, *parts = re.split(r"(?m)^\$ ((?:.*\\\n)*.*)\n", block)
+    assert not before, f"output without a command: {before}"
+    return list(zip(parts[::2], parts[1::2], strict=True))
 
 
 def split(block):
@@ -123,6 +144,12 @@ def split(block):
             text = ""
     assert not text, f"unfinished command: {text}"
     return found
+
+
+def fill_target(page, heading, at):
+    """Return the `fill` that replaces the recovery target in the commands under a heading."""
+    text = "\n".join(command.text for command in commands(page, heading))
+    return {found[0]: f"{at:%F}{found[1]}{at:%T}Z" for found in re.finditer(r"[\d-]{10}([T ])[\d:]{8}Z", text)}
 
 
 def follows(page, *headings):
@@ -156,7 +183,8 @@ class Shell:
         self._installed = installed
         inherited = {name: value for name, value in os.environ.items() if not _configures(name)}
         path = f"{installed / 'bin' if installed else Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        self.variables = inherited | {"PATH": path, "PWD": str(directory), "COLUMNS": "200"} | (variables or {})
+        self.variables = inherited | {"PATH": path, "PWD": str(directory), "COLUMNS": "200", "PYTHONUNBUFFERED": "1"}
+        self.variables |= variables or {}
         self._definitions = ""  # aliases, and variables that are not exported
         if prepared:
             self.follow(*SETUP, fill=None if installed else {FIND_PROGRAMS: _server_programs()})
@@ -183,7 +211,11 @@ class Shell:
             if command.language == "sql":
                 text = f"psql \"$TIERING_{database.upper()}_PG_URL\" <<'END_OF_BLOCK'\n{text}END_OF_BLOCK"
             code = next((code for part, code in (codes or {}).items() if part in command.text), 0)
-            results.append(self.run(text, code))
+            ran = self.run(text, code, merged=command.output is not None)
+            if command.output is not None:
+                difference = find_difference(command.output, ran.out)
+                assert not difference, f"{page}.md, {heading}: {difference}\n$ {text}\n{ran.out}"
+            results.append(ran)
             _executed.add(command)
         return results
 
@@ -192,20 +224,22 @@ class Shell:
         assert f"`{command}`" in " ".join(sections(page)[heading].split()), f"{page}.md, {heading}: no `{command}`"
         return self.run(_filled(command, fill), code)
 
-    def run(self, text, code=0):
-        """Run any command, and check its exit code unless `code` is None."""
+    def run(self, text, code=0, *, merged=False):
+        """Run any command, and check its exit code unless `code` is None. With `merged`, stderr goes to stdout."""
         words = _plain_words(text)
         is_plain = len(words) > 1 and words[0] == "tiering" and not _needs_own_process(words[1:])
-        ran = self._in_process(words[1:]) if is_plain and not self._installed else self._in_bash(text)
+        ran = self._in_process(words[1:], merged) if is_plain and not self._installed else self._in_bash(text, merged)
         print(f"$ {text}\n{ran.out}{ran.err}")
         assert code in (None, ran.code), f"`{text}` exited with {ran.code}, not {code}:\n{ran.err}\n{ran.out}"
         return ran
 
-    def _in_process(self, words):
-        done = run_in_process(self.variables, self.variables["PWD"], *words)
+    def _in_process(self, words, merged):
+        done = run_in_process(self.variables, self.variables["PWD"], *words, merged=merged)
         return CommandResult(done.returncode, done.stdout, done.stderr)
 
-    def _in_bash(self, text):
+    def _in_bash(self, text, merged):
+        if merged:
+            text = f"exec 2>&1\n{text}"
         with tempfile.TemporaryDirectory() as name:
             state = Path(name)
             (state / "psqlrc").write_text("\\set ON_ERROR_STOP on\n")  # or an error in its input exits with 0

@@ -5,9 +5,21 @@ import ast
 import pytest
 
 from tests.runbooks.pages import NOT_RUN, RUNBOOKS, Shell, commands, follows, sections, split
+from tests.runbooks.transcripts import find_difference
 from tests.support.sources import sources
 
 PAGES = sorted(file.stem for file in RUNBOOKS.glob("*.md"))
+MAIN_PAGES = [
+    *(f"../getting-started/{name}" for name in ("quickstart", "existing-table", "existing-collection")),
+    *(f"../guides/{name}" for name in ("queries", "backups", "repair", "production")),
+    *("restore", "drill", "legal-hold", "erasure"),
+]
+MOVES = """\
+moves at 2026-11-22 09:41Z
+unit  state  rows  size  seconds
+orders/2024-01-01  COMMITTED  744  131.1 kB  0.669
+held until 2024-03-01 00:00Z, total 17.00
+"""
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +39,52 @@ def test_every_command_block_is_claimed_by_a_test(claims):
     printed = {place for place in headings if any(not command.is_excused for command in commands(*place))}
     unclaimed = sorted(printed - claims)
     assert not unclaimed, "run their commands in a test that says @follows(page, heading)"
-    assert not claims - printed, "these headings have no commands any more"
+    empty = [place for place in claims if all(command.is_excused for command in commands(*place))]
+    assert not empty, "these headings have no commands any more"
+
+
+@pytest.mark.parametrize("page", MAIN_PAGES)
+def test_a_main_page_shows_output_and_a_test_claims_it(page, claims):
+    every = [command for heading in sections(page) for command in commands(page, heading)]
+    shown = {(page, command.heading) for command in every if command.language == "console"}
+    assert shown
+    assert shown <= claims
+
+
+def test_times_sizes_and_spacing_may_differ_from_the_page():
+    printed = MOVES.replace("2026-11-22 09:41", "2031-01-02 00:00").replace("131.1 kB  0.669", "2 MB 1,200.000\n───")
+    assert find_difference(MOVES, printed) is None
+    assert find_difference("...\norders/2024-01-01 COMMITTED ...\n...", printed) is None
+
+
+@pytest.mark.parametrize(
+    ("shown", "printed"),
+    [
+        ("744", "7440"),
+        ("COMMITTED", "FAILED"),
+        ("01-01", "02-01"),
+        ("03-01", "04-01"),
+        ("17.00", "18.00"),
+        ("131.1 kB", ""),
+        ("moves", "Warning\nmoves"),
+        ("held", "Warning\nheld"),
+        ("17.00", "17.00\nWarning"),
+    ],
+)
+def test_another_count_verdict_or_line_is_a_difference(shown, printed):
+    assert find_difference(MOVES, MOVES.replace(shown, printed))
+
+
+def test_omissions_do_not_excuse_another_order():
+    assert find_difference("...\nb\n...\na\n...", "a\nb")
+
+
+def test_a_page_that_shows_other_output_fails(tmp_path):
+    (tmp_path / "page.md").write_text("# Count\n```console\n$ echo 7 \\\n  rows >&2\n7 rows\n```\n")
+    shell = Shell(tmp_path, prepared=False)
+    shell.follow(tmp_path / "page", "Count")
+    with pytest.raises(AssertionError, match="not printed at its place: 7 rows"):
+        shell.follow(tmp_path / "page", "Count", fill={"7": 8})
 
 
 def test_every_excuse_is_needed():

@@ -10,7 +10,7 @@ from tests.support.setups.installation import NOW, days_ago
 pytestmark = pytest.mark.slow
 
 
-@follows("legal-hold", "Place or lift a hold", "Find data at risk")
+@follows("legal-hold", "Find data at risk")
 def test_data_at_risk_is_found_and_held(site, shell):
     site.add_bars(NOW, 1)
     site.add_bars(datetime(2013, 1, 7, 15, tzinfo=UTC), 10)
@@ -21,19 +21,21 @@ def test_data_at_risk_is_found_and_held(site, shell):
     due, expired = shell.follow("legal-hold", "Find data at risk")
     assert "market_bars/2014-01-06" in due.out
     assert "tier_trash.market_bars_20130107" in expired.out
-    *_, holds = shell.follow("legal-hold", "Place or lift a hold")
+    shell.run("tiering hold place market_bars --reason 'order of 3 March'")
+    for verb in ("place", "lift"):
+        shell.run(f"tiering hold {verb} market_bars/2014-01-06 --reason 'case 12/2024'")
+    holds = shell.inline("legal-hold", "Place or lift a hold", "tiering hold list")
     assert "order of 3 March" in holds.out
     assert "2014-01-06" not in holds.out
 
-    assert "held" in shell.inline("legal-hold", "Verification", "tiering explain market_bars").out
-    assert "expire" not in shell.inline("legal-hold", "Verification", "tiering plan").out.split()
+    assert "held" in shell.run("tiering explain market_bars").out
+    assert "expire" not in shell.run("tiering plan").out.split()
     site.move("market_bars", "expire")
     site.sweep_at_once()
     assert site.count("market_bars") == 11
     assert site.sql("SELECT count(*) FROM pg_tables WHERE schemaname = 'tier_trash'") == [(1,)]
 
 
-@follows("erasure", "1. Preview", "3. Erase")
 def test_person_is_erased_from_every_tier(site, shell):
     for at in (NOW, days_ago(100), days_ago(900)):
         site.sql(
@@ -43,13 +45,14 @@ def test_person_is_erased_from_every_tier(site, shell):
         )
     site.move("user_activity", "hot-to-warm", "warm-to-cold", at=datetime.now(UTC))
 
-    planned, _ = shell.follow("erasure", "1. Preview", codes={"--verify": 3})
+    planned = shell.run("tiering erase --user u-4711 --dry-run")
+    shell.run("tiering erase --user u-4711 --verify", 3)
     assert "user_activity" in planned.out
     assert site.count("user_activity", "user_id = 'u-4711'") == 3
-    [erased] = shell.follow("erasure", "3. Erase")
+    erased = shell.run("tiering erase --user u-4711 --reason 'case 88' --json")
 
-    assert erased.json["complete"], "the page's next step"
+    assert erased.json["complete"]
     assert erased.json["proof"]["hits"] == []
-    shell.inline("erasure", "4. Verify", "tiering fsck")
-    shell.follow("erasure", "1. Preview", only="--verify")
+    shell.run("tiering fsck")
+    shell.follow("erasure", "3. Verify")
     assert (site.count("user_activity", "user_id = 'u-4711'"), site.count("user_activity")) == (0, 27)

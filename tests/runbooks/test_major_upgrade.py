@@ -1,6 +1,5 @@
 """The guide on major upgrades, with its printed commands and a real pg_upgrade from PostgreSQL 15."""
 
-import os
 import shlex
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -9,25 +8,20 @@ import pytest
 
 from tests.runbooks.lost import new_directory
 from tests.runbooks.pages import Shell, follows
+from tests.runbooks.shop import AS_OWNER
 from tests.support.setups.installation import Installation
 from tests.support.setups.postgres_backup import ArchivedPostgres, query
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import NOBODY, chown_to_nobody
+from tiering.embedded.processes import chown_to_nobody
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.settings import load_settings
 
 pytestmark = pytest.mark.slow
 
 RUNBOOK = "major-upgrade"
-AS_NOBODY = (
-    f"setpriv --reuid={NOBODY} --regid={NOBODY} --clear-groups "
-    "--inh-caps=+dac_override --ambient-caps=+dac_override --securebits=+no_setuid_fixup "
-)
-"""How the embedded stack runs PostgreSQL's programs under root."""
-AS_OWNER = AS_NOBODY if os.geteuid() == 0 else ""
 TABLE = """
     CREATE TABLE page_views (id bigserial PRIMARY KEY, seen_at timestamptz NOT NULL);
     INSERT INTO page_views (seen_at)

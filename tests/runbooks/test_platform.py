@@ -59,7 +59,7 @@ def platform():
             wait_until(lambda store=store: back_up(site, store))
 
         *_, started = shell.follow(
-            "../guides/backups", "Move the backups", fill={"/mnt/backup/tiering": parent / "disk"}
+            "../reference/backups", "Move the backups", fill={"/mnt/backup/tiering": parent / "disk"}
         )
         assert f"{parent / 'disk'}, {SHARED_DISK}" in " ".join(started.err.split())
         wait_for_heartbeats(site)
@@ -69,24 +69,24 @@ def platform():
         shutil.rmtree(parent, ignore_errors=True)
 
 
-@follows("drill", "Run a drill", "Evidence for auditors")
+@follows("drill", "Drills in Prefect", "Find when a corruption began")
 def test_drills_pass_find_a_corruption_and_leave_evidence(platform):
     shell = Shell(platform.directory)
     assert platform.ok("backups", "--json").json["gaps"] == []
 
-    shell.follow("drill", "Run a drill", only=slice(3))
+    shell.run("tiering drill --tier 1")
+    shell.follow("drill", "Drills in Prefect")
 
-    listed, key = shell.follow("drill", "Evidence for auditors", only=slice(2))
+    listed = shell.run("tiering evidence list")
     assert (listed.out.count("complete_outage"), listed.out.count("data_corruption")) == (2, 1)
-    fill = {"FILE": "report.json", "KEY": key.out.split()[-1]}
-    shell.follow("drill", "Evidence for auditors", only=slice(2, None), fill=fill)
 
     [(good_at,)] = platform.sql("SELECT date_trunc('second', max(at)) FROM tiering.heartbeat")
     wait_for_heartbeats(platform)
     platform.sql("INSERT INTO hot.positions VALUES ('user', 'AAPL', -1, 10, 'USD', now(), now())")
     [(bad_at,)] = platform.sql("SELECT now()")
     wait_for_heartbeats(platform)
-    [found] = shell.follow("drill", "Run a drill", only="--check")
+    fill = {"orders WHERE total": "hot.positions WHERE quantity"}
+    [found] = shell.follow("drill", "Find when a corruption began", fill=fill)
     [last_good] = re.findall(r"^latest +(\S+)", found.out, re.MULTILINE)
     assert good_at <= datetime.fromisoformat(last_good) <= bad_at
 

@@ -1,12 +1,11 @@
 """The runbooks for a server that is down and for a restore, on a whole platform."""
 
-import shlex
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from tests.runbooks.lost import new_directory, wait_archived
-from tests.runbooks.pages import Shell, follows
+from tests.runbooks.pages import Shell, fill_target, follows
 from tests.runbooks.unscheduled import write_unscheduled_deployments
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
@@ -47,7 +46,7 @@ def test_a_server_that_is_down_is_found_and_started(site):
     shell.inline("server-down", "Verification", "tiering fsck")
 
 
-@follows("restore", "Diagnosis", "Restore to a separate server", "Recover production", "Verify and resume")
+@follows("restore", "On the embedded stack")
 def test_wrong_data_is_found_and_production_is_recovered(site):
     shell = Shell(site.directory)
     now = datetime.now(UTC)
@@ -64,23 +63,18 @@ def test_wrong_data_is_found_and_production_is_recovered(site):
     site.ok("hold", "place", "news", "--reason", "a lawsuit")
     site.sql("UPDATE hot.market_bars SET source = 'wrong'")
     wait_archived(site)
-    times = {"2026-11-22T09:41:59Z": f"{good:%Y-%m-%dT%H:%M:%SZ}"}
 
-    check = "SELECT 1 FROM hot.market_bars WHERE source = 'wrong'"
-    shell.follow("restore", "Diagnosis", fill={"SELECT …": check})
+    check = {"orders WHERE total < 0": "hot.market_bars WHERE source = 'wrong'"}
+    shell.follow("drill", "Find when a corruption began", fill=check)
     with Stack(site.directory.parent / "side" / ".stack", {"mongo"}) as side:
-        places = {
-            "/var/tmp/before": side.directory / "before",
-            "mongodb://127.0.0.1:27117": shlex.quote(side.mongo.url("")),
-        }
-        shell.follow("restore", "Restore to a separate server", fill=times | places)
+        for store, destination in (("postgresql", side.directory / "before"), ("mongodb", side.mongo.url(""))):
+            site.ok("restore", "--store", store, "--to", good, "--into", destination)
     site.ok("sweep")  # the live stores are not held back
 
-    shell.follow("restore", "Recover production", only=slice(4), fill=times, codes={"recover": 1})
-    shell.follow(
-        "restore", "Recover production", only="--approve", fill=times | {"2026-11-22 09:41:59Z": f"{good:%F %TZ}"}
-    )
-    shell.follow("restore", "Verify and resume")
+    place = ("restore", "On the embedded stack")
+    shell.follow(*place, only=slice(1))
+    shell.run(f"tiering recover --to {good:%FT%TZ} --into postgresql=.stack/postgres", 1)  # not approved
+    shell.follow(*place, only=slice(1, None), fill=fill_target(*place, good))
 
     assert (site.count("market_bars"), site.count("market_bars", "source = 'wrong'"), site.count("news")) == (3, 0, 3)
     assert "a lawsuit" in site.ok("hold", "list", "--json").out

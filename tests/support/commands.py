@@ -46,22 +46,24 @@ def environment(settings: Settings) -> dict[str, str]:
 
 
 def run_in_process(
-    variables: Mapping[str, str], directory: Path | str, *words: str
+    variables: Mapping[str, str], directory: Path | str, *words: str, merged: bool = False
 ) -> subprocess.CompletedProcess[str]:
     """Run a command with exactly these variables, without the seconds that a new process spends on imports.
 
     What it changes in this process is undone. Not for `up`, which adopts and stops children.
+    With `merged`, stderr goes to stdout, in the order in which a terminal shows them.
     """
     old_environment = dict(os.environ)
     old_path = list(sys.path)
     old_handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    err = io.StringIO()
+    out = io.StringIO()
+    err = out if merged else io.StringIO()
     warnings = logging.StreamHandler(err)  # a process prints them, but here pytest has configured logging
     warnings.setLevel(logging.WARNING)
     logging.getLogger("tiering").addHandler(warnings)
     _set_environment(variables)
     try:
-        with chdir(directory), redirect_stdout(io.StringIO()) as out, redirect_stderr(err):
+        with chdir(directory), redirect_stdout(out), redirect_stderr(err):
             code = cli.run(words)
     finally:
         logging.getLogger("tiering").removeHandler(warnings)
@@ -70,7 +72,7 @@ def run_in_process(
         zoneinfo.reset_tzpath()
         for number, handler in old_handlers.items():
             signal.signal(number, handler)
-    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
+    return subprocess.CompletedProcess(words, code, out.getvalue(), "" if merged else err.getvalue())
 
 
 def _set_environment(variables: Mapping[str, str]) -> None:

@@ -16,7 +16,7 @@ from tiering.monitor.plan.restore_times import TimedRestore, check_interval, che
 from tiering.policy.recovery import find_objectives
 from tiering.settings import Settings, read_policies
 
-_LEFT_OUT_REMEDY = "See docs/guides/backups.md#what-a-physical-backup-lacks."
+_LEFT_OUT_REMEDY = "See docs/reference/backups.md#what-a-physical-backup-lacks."
 
 
 def check_restores(settings: Settings) -> Iterator[DoctorRemark]:

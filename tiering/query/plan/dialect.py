@@ -1,6 +1,6 @@
 """Find the constructs of a statement to which DuckDB gives another result than PostgreSQL. Nothing is rewritten.
 
-docs/guides/queries.md lists them. Collation and the order of NULLs are left out: they concern nearly every ORDER BY.
+docs/reference/queries.md lists them. Collation and the order of NULLs are left out: they concern nearly every ORDER BY.
 """
 
 from __future__ import annotations
