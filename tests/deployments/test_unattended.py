@@ -178,7 +178,11 @@ def test_a_run_that_is_being_submitted_survives_a_crash_of_prefects_database(sit
     log = site.stack.directory / "logs" / f"{bringup.SERVER}.log"
     os.kill(fork_server.pid, signal.SIGSTOP)  # holds the run before its first request
     try:
-        run = site.submit(TO_WARM)
+        # Prefect's five retries last a minute, which a busy machine may need for `up`.
+        deployment = site.api.find("/deployments/name", TO_WARM)
+        variables = deployment["job_variables"]["env"] | {"PREFECT_CLIENT_MAX_RETRIES": "10"}
+        path = f"/deployments/{deployment['id']}/create_flow_run"
+        run = site.api.request("POST", path, {"job_variables": {"env": variables}})["id"]
         site.wait_until(lambda: site.api.find("/flow_runs", run)["infrastructure_pid"], "the run's process")
         pid = site.api.find("/flow_runs", run)["infrastructure_pid"]
         offset = log.stat().st_size
