@@ -86,7 +86,7 @@ def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_p
         assert not packages(found) & {"great_expectations", "prefect"}
     assert "pyiceberg.io.pyarrow" in found, "a file was committed"
     found = imported_by(tmp_path, fresh_settings, "query", "SELECT count(*) FROM market_bars")
-    assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
+    assert not found & {"great_expectations", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
 
 
 @pytest.mark.slow

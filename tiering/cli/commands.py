@@ -285,6 +285,6 @@ def _usage_code(exc: Exception, as_json: bool) -> int:
         if as_json:
             output.emit({"error": {"type": type(exc).__name__, "message": str(exc)}}, True)
         return code
-    if "interrupt" in str(exc).lower():  # how DuckDB reports Ctrl-C
+    if type(exc) is RuntimeError and exc.args == ("Query interrupted",):  # how DuckDB reports Ctrl-C
         raise KeyboardInterrupt from None
     raise exc
