@@ -12,7 +12,7 @@ from deployments.external import UI_PATH, WorkerTarget
 from deployments.runtime.bringup import monitor_url, ui_url
 from deployments.runtime.first_commands import first_commands, is_installed
 from deployments.runtime.monitor_settings import LOGIN, read_setting
-from tiering.config.prefect_api import START_PAGE
+from tiering.config.prefect_api import start_page
 
 
 def activate_command() -> str:
@@ -36,7 +36,7 @@ def addresses(stack_dir: Path) -> str:
     ui_path = "" if WorkerTarget.read(stack_dir).address else UI_PATH
     return f"""\
 Prefect UI: {ui_url(stack_dir)}
-Start here: {ui_url(stack_dir)}{ui_path}{START_PAGE} (moves, backups and drills)
+Start here: {start_page(ui_url(stack_dir) + ui_path)} (moves, backups and drills)
 Monitor:    {monitor_url(stack_dir)}
 Login:      {login}"""
 

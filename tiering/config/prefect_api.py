@@ -39,8 +39,6 @@ UNFINISHED = ("RUNNING", "PENDING", "CANCELLING")
 TAG = "tiering"
 """The tag of our deployments, and the name of the job variable that marks them as ours."""
 START_TAG = "start-here"
-START_PAGE = f"/deployments?tags=%5B%22{START_TAG}%22%5D&limit=25"
-"""The page of the UI that lists only the moves, backups and drills."""
 FIRST_BACKUP_TAG = "first-backup"
 
 BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.secret\.([a-z0-9-]+)(?:\.value)?\s*}}")
@@ -333,3 +331,10 @@ def _refusal_reason(response: httpx.Response) -> str:
     if isinstance(details, list):
         details = "; ".join(f"{'.'.join(map(str, entry.get('loc', ())))}: {entry.get('msg')}" for entry in details)
     return str(details).partition("\n")[0][:400]
+
+
+def start_page(ui_url: str) -> str:
+    """Return the page that lists only the moves, backups and drills."""
+    page = f"{ui_url}/deployments?tags=%5B%22{START_TAG}%22%5D&limit=25"
+    # Another address may lead to Prefect's older UI, which has its own name for the filter.
+    return page if ui_url.endswith("/v2") else f"{page}&deployments.tags.name={START_TAG}"

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote
 
 from tiering import errors
-from tiering.config.prefect_api import START_PAGE
+from tiering.config.prefect_api import start_page
 from tiering.model import Tier
 from tiering.monitor.pages.charts import cost_chart, metric_chart
 from tiering.monitor.pages.rendering import render
@@ -91,7 +91,7 @@ class MonitorSite:
         snapshots = [value for value in values.values() if isinstance(value, CollectedValue)]
         values["reload_seconds"] = _reload_seconds(snapshots)
         values |= {"root": "../" * path.count("/") or "./", "prefect_url": self.prefect_url, "state": self.poller.state}
-        values["start_page"] = START_PAGE
+        values["start_page"] = start_page
         return "text/html; charset=utf-8", render(f"{page}.html", page=page, **values).encode()
 
     def _overview_context(self, deadline: float) -> dict[str, Any]:
