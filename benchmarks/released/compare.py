@@ -34,6 +34,7 @@ THROUGH_WARM = "f1af5377"
 """The last release whose documents passed through the warm collection on their way to the lake."""
 LATEST_BACKUP = "latest.backup_cpu_s"
 LATEST_STATUS = "latest.status_cpu_s"
+LATEST_QUERY = "latest.query_cpu_s"
 NOISE = (1.2, 1.05)
 """What still counts as no slower, at the small and at the full size."""
 LATEST_PAIRS = 5
@@ -201,6 +202,11 @@ def latest_status(ground: BenchmarkContext) -> Iterator[Row]:
     yield lower(LATEST_STATUS, "s", pairs, LATEST, ground.size(*NOISE), "the whole process of `tiering status`")
 
 
+def latest_query(ground: BenchmarkContext) -> Iterator[Row]:
+    pairs = _pairs(ground, partial(_command_side, ground, ("query", STATEMENT)), warm_up=True, release=LATEST)
+    yield lower(LATEST_QUERY, "s", pairs, LATEST, ground.size(*NOISE), "the whole process of `tiering query`")
+
+
 def latest_backup(ground: BenchmarkContext) -> Iterator[Row]:
     scale = max(3, ground.rows // backup.ROWS_PER_SCALE)
     ground.create(backup.NAME)
@@ -222,4 +228,5 @@ GROUPS = (
     Group((LATEST_DOCUMENTS,), latest_documents, services=WITH_MONGO),
     Group((LATEST_BACKUP,), latest_backup),
     Group((LATEST_STATUS,), latest_status),
+    Group((LATEST_QUERY,), latest_query),
 )
