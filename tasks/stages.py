@@ -116,10 +116,11 @@ def attempt_stage(task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[
 def join_stages(*stages: Stage[Any]) -> None:
     """Wait for the stages, and raise the first exception."""
     # All must end first, or the flow would close an operation that some still use.
-    exceptions = [stage.exception for stage in stages]
-    for exception in exceptions:
-        if exception is not None:
-            raise exception
+    states = [stage.state for stage in stages]
+    for state in states:
+        outcome = state.result(raise_on_failure=False)  # this raises for a task that could not start
+        if isinstance(outcome, BaseException):
+            raise outcome
 
 
 def stages_of(task_runs: Iterable[State[T] | PrefectFuture[T]]) -> list[Stage[T]]:

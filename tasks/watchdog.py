@@ -85,6 +85,7 @@ def _exit_in_context(context: Context, error: NoProgress, task_runs: Mapping[str
 
 def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
     """Fail the run and exit. The stores treat that like any killed run."""
+    find_descendants = embedded.find_descendants  # imported now, so that the kills follow the new state at once
     state = functools.partial(Failed, message=f"NoProgress: {error}")
     try:
         log.error("%s The task cannot be interrupted, so its process exits.", error)
@@ -96,7 +97,7 @@ def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
     finally:
         # Child processes are killed last, or a test restore could blame its backup for the scratch server's death.
         try:
-            for process in embedded.find_descendants(os.getpid()):
+            for process in find_descendants(os.getpid()):
                 embedded.send_signal(process, signal.SIGKILL)
         finally:
             # `sys.exit` would end only the watchdog's thread.
