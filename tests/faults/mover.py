@@ -30,7 +30,7 @@ from tests.support.fakes import Tripwire, kill_self, wired_databases
 from tiering import errors
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install
+from tiering.lifecycle import document_effects, install, table_effects  # noqa: F401 - or each fork would import them
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Dataset, Policies, State, Transition

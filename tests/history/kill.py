@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from tests.support.fakes import Tripwire
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
+from tiering.lifecycle import document_effects, table_effects  # noqa: F401 - or each fork would import them
 
 SERVERS = ("hot_pg_url", "hot_mongo_url", "s3_url")
 PAUSE_SECONDS_MAX = 5

@@ -271,7 +271,7 @@ def test_lease_connection_has_keepalives_on_both_ends(world: InstalledTable) -> 
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
-    with world.stores.ledger.database.connect(f"lease move {move_id}") as connection:
+    with world.stores.ledger.database.session("lease move", str(move_id)) as connection:
         idle, interval, count = (
             int(fetch(connection, f"SHOW tcp_keepalives_{name}")[0][0]) for name in ("idle", "interval", "count")
         )
@@ -280,7 +280,6 @@ def test_lease_connection_has_keepalives_on_both_ends(world: InstalledTable) -> 
         ours = [int(parameters[f"keepalives_{name}"]) for name in ("idle", "interval", "count")]
         assert 0 < ours[0] + ours[1] * ours[2] <= 60
         assert fetch(connection, "SHOW statement_timeout") == [("0",)]
-    connection.close()
 
 
 @pytest.mark.parametrize("transition", [Transition.HOT_TO_WARM, Transition.MERGE])

@@ -103,3 +103,17 @@ def test_the_catalog_is_read_again_after_an_inspection(settings):
         assert partition_column(connection, "public.ticks") == "at"
         with cache_catalog(connection):
             assert partition_column(connection, "public.ticks") == "at"
+
+
+@pytest.mark.parametrize("is_old", [True, False], ids=["old", "terminated"])
+def test_a_lease_takes_a_new_connection_if_the_idle_one_is_unfit(settings, is_old):
+    with closing(Postgres(settings.hot_pg_url, "hot")) as database, closing(database.connect()) as administrator:
+        age_seconds = 0 if is_old else math.inf
+        database._pool = ConnectionPool(database._connect, ping_seconds=math.inf, read_age_seconds=age_seconds)
+        with database.transaction("read", "the PID") as first:
+            pid = first.get_backend_pid()
+        if not is_old:
+            execute(administrator, "SELECT pg_terminate_backend(%s, 600000)", (pid,))
+        with database.session("lease", "a move") as session:
+            assert fetch_value(session, "SELECT pg_backend_pid()") != pid
+            assert fetch_value(session, "SHOW idle_session_timeout") == "75s"

@@ -12,7 +12,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -139,7 +139,7 @@ class WiredPostgres(Wired):
     """Wraps a database: connect, begin and commit count as calls, and with `statements` so does each statement."""
 
     def connect(self, operation: str = "connect") -> Connection:
-        # A lease's name includes its move, which differs each time; the kind of call is the same.
+        # The operation includes its subject, which differs each time; the kind of call is the same.
         with self._wire.call(f"{self._name}.connect {operation.split()[0]}"):
             return self._listening(self._inner.connect(operation))
 
@@ -158,6 +158,13 @@ class WiredPostgres(Wired):
                 manager.__exit__(None, None, None)
 
     @contextmanager
+    def session(self, operation: str, subject: str) -> Iterator[Connection]:
+        with ExitStack() as lease:
+            with self._wire.call(f"{self._name}.connect {operation.split()[0]}"):
+                connection = lease.enter_context(self._inner.session(operation, subject))
+            yield self._listening(connection)
+
+    @contextmanager
     def snapshot(self, operation: str, subject: str) -> Iterator[Connection]:
         with self._inner.snapshot(operation, subject) as connection:
             yield self._listening(connection)
@@ -169,7 +176,8 @@ class WiredPostgres(Wired):
 
             class Listening(Cursor):
                 def execute(self, query: Any, vars: Any = None) -> None:
-                    is_ping = query in ("SELECT true", _IS_WRITABLE)  # the pool sends them depending on the clock
+                    # The clock decides whether the pool sends these on a connection that is listening already.
+                    is_ping = query in ("SELECT true", _IS_WRITABLE, "SET idle_session_timeout = %s")
                     with nullcontext() if is_ping else wire.call(f"{name}.execute"):
                         super().execute(query, vars)
 

@@ -289,23 +289,21 @@ class Postgres:
     @contextlib.contextmanager
     def session(self, operation: str, subject: str) -> Iterator[Connection]:
         """Lend a connection in autocommit mode, for advisory locks that end with the body or with this process."""
-        with map_errors(operation, subject), self._pool.borrow_for_session() as connection:
+        with map_errors(operation, subject), self._pool.borrow_for_session(self._hold_session) as connection:
             try:
-                self._track_session(connection)
-                connection.set_session(isolation_level="default", readonly="default")
-                hold_session(connection)
                 yield connection
             except BaseException as exc:
                 if _is_read_only(exc):
                     self._pool.invalidate()
                 raise
             finally:
-                try:
-                    with contextlib.suppress(psycopg2.Error):
-                        release_session(connection)
-                finally:
-                    if connection.autocommit:  # the release has failed or was interrupted, so it may still hold locks
-                        connection.close()
+                with contextlib.suppress(psycopg2.Error):  # the pool then closes the connection
+                    release_session(connection)
+
+    def _hold_session(self, connection: Connection) -> None:
+        self._track_session(connection)
+        connection.set_session(isolation_level="default", readonly="default")
+        hold_session(connection)
 
     @contextlib.contextmanager
     def lock_operation(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:

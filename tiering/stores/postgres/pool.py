@@ -18,6 +18,9 @@ IDLE_MAX = 4
 OPEN_MAX = 20
 _IS_WRITABLE = "SELECT NOT pg_is_in_recovery() AND current_setting('default_transaction_read_only') = 'off'"
 
+_Test = Callable[[Connection, float], bool]
+"""Whether a connection that has been idle since a time may be reused."""
+
 
 class ConnectionPool:
     """At most OPEN_MAX connections in use for transactions, and IDLE_MAX kept open between uses.
@@ -27,7 +30,7 @@ class ConnectionPool:
         wait_seconds: how long to wait for a free connection.
         ping_seconds: a connection that was idle for this long is tested before use. No server restarts faster, and a
             test before every transaction would cost as much as a short transaction.
-        read_age_seconds: a read reuses no older connection, because the URL or its host may now mean another server.
+        read_age_seconds: a read or a lease reuses no older connection, because the URL may now mean another server.
     """
 
     def __init__(
@@ -55,7 +58,7 @@ class ConnectionPool:
         if not self._slots.acquire(timeout=self._wait_seconds):
             raise StoreUnavailable(operation, subject, "no free connection in the pool")
         try:
-            with self._lend(is_for_read=False) as connection:
+            with self._lend(self._is_alive) as connection:
                 yield connection
         finally:
             self._slots.release()
@@ -65,39 +68,52 @@ class ConnectionPool:
 
         No write would reveal that the server is a former primary, so a read-only session is never reused.
         """
-        return self._lend(is_for_read=True)
+        return self._lend(lambda connection, _: self._is_young(connection) and _ping(connection, _IS_WRITABLE))
 
-    def borrow_for_session(self) -> AbstractContextManager[Connection]:
-        """Like `borrow`, outside the limit: its holder borrows further connections, and must not wait for itself."""
-        return self._lend(is_for_read=False)
+    def borrow_for_session(self, prepare: Callable[[Connection], None]) -> AbstractContextManager[Connection]:
+        """Lend a young connection on which `prepare` has succeeded, outside the limit: its holder borrows more."""
+
+        def is_usable(connection: Connection, _: float) -> bool:
+            with suppress(psycopg2.Error):
+                if self._is_young(connection):
+                    prepare(connection)
+                    return True
+            return False
+
+        return self._lend(is_usable, prepare)
 
     @contextmanager
-    def _lend(self, *, is_for_read: bool) -> Iterator[Connection]:
+    def _lend(self, is_usable: _Test, prepare_new: Callable[[Connection], None] | None = None) -> Iterator[Connection]:
         idle = self._idle  # `invalidate` replaces the list
-        connection = self._take_idle_connection(is_for_read) or self._connect()
+        idle_connection = self._take_idle_connection(is_usable)
+        connection = idle_connection or self._connect()
         self._opened_at.setdefault(connection, time.monotonic())
         try:
+            if prepare_new and idle_connection is None:
+                prepare_new(connection)
             yield connection
         finally:
             is_clean = not connection.closed and connection.get_transaction_status() == TRANSACTION_STATUS_IDLE
-            if is_clean and idle is self._idle and len(idle) < IDLE_MAX:
+            # One in autocommit mode may still hold the locks of a session.
+            if is_clean and not connection.autocommit and idle is self._idle and len(idle) < IDLE_MAX:
                 idle.append((connection, time.monotonic()))
             else:
                 connection.close()
 
-    def _take_idle_connection(self, is_for_read: bool) -> Connection | None:
+    def _take_idle_connection(self, is_usable: _Test) -> Connection | None:
         with suppress(IndexError):  # no idle connection is left
             while True:
                 connection, idle_since = self._idle.pop()
-                if is_for_read:
-                    is_young = time.monotonic() - self._opened_at[connection] < self._read_age_seconds
-                    is_usable = is_young and _ping(connection, _IS_WRITABLE)
-                else:
-                    is_usable = time.monotonic() - idle_since < self._ping_seconds or _ping(connection)
-                if is_usable:
+                if is_usable(connection, idle_since):
                     return connection
                 connection.close()
         return None
+
+    def _is_alive(self, connection: Connection, idle_since: float) -> bool:
+        return time.monotonic() - idle_since < self._ping_seconds or _ping(connection)
+
+    def _is_young(self, connection: Connection) -> bool:
+        return time.monotonic() - self._opened_at[connection] < self._read_age_seconds
 
     def invalidate(self) -> None:
         """Reuse none of the current connections, including those in use: the primary has changed."""
