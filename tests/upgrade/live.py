@@ -143,6 +143,8 @@ def live(life: CommandRecorder) -> dict[str, Any]:
     streams = [life.stream(store) for store in ("postgresql", "mongodb")]
     try:
         life.must("seed --symbols 2 --days 1", *AT)
+        if call(life.main, ["files", "--help"])[0] == 0:  # since 0.6.0, locked datasets are seeded only by name
+            life.must("seed --symbols 2 --days 1 --class audit_logs", *AT)
         move(life)
         has_features = call(life.main, ["adopt", "--help"])[0] == 0  # false for the first release
         stored = features.store_before_backups(life) if has_features else {}
