@@ -10,7 +10,7 @@ from tests.support.sources import sources
 
 PAGES = sorted(file.stem for file in RUNBOOKS.glob("*.md"))
 MAIN_PAGES = [
-    *(f"../getting-started/{name}" for name in ("quickstart", "existing-table", "existing-collection")),
+    *(f"../getting-started/{name}" for name in ("quickstart", "prefect-ui", "existing-table", "existing-collection")),
     *(f"../guides/{name}" for name in ("queries", "backups", "repair", "production")),
     *("restore", "drill", "legal-hold", "erasure"),
 ]

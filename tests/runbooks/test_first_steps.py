@@ -45,6 +45,7 @@ def test_a_collection_goes_to_the_lake_and_back(directory, fresh_settings):
 @follows(
     "../getting-started/quickstart", "1. Start the servers", "2. Load a file", "3. Run the moves", "4. Query all tiers"
 )
+@follows("../getting-started/prefect-ui", "Open the UI", "Run a move")
 def test_the_quickstart(directory):
     page = "../getting-started/quickstart"
     write_unscheduled_deployments(directory)
@@ -53,6 +54,8 @@ def test_the_quickstart(directory):
     shell.follow(page, "1. Start the servers", fill={"make up": "tiering up", ". .venv/bin/activate": "true"})
     for heading in ("2. Load a file", "3. Run the moves", "4. Query all tiers"):
         shell.follow(page, heading)
+    for heading in ("Open the UI", "Run a move"):
+        shell.follow("../getting-started/prefect-ui", heading)
 
 
 @follows("../guides/production", "1. Configure", "2. Install and check", "3. Start the schedules")
