@@ -63,7 +63,7 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
 
 
 def _rotate_secrets(names: Collection[str], stack_dir: Path, project: Path) -> None:
-    given = find_given_services(env_file=project / ".env")
+    given = find_given_services() | find_given_services(stack_dir, project / ".env")
     target = WorkerTarget.read(stack_dir)
     stack = Stack(stack_dir, bringup.own_services(given, has_prefect=not target.address))
     has_prefect = stack.state.process(bringup.SERVER) is not None

@@ -45,7 +45,7 @@ def choose_secrets(names: list[str], directory: Path) -> list[str]:
             raise errors.BadArgument("change", name, "no such secret", f"Known: {', '.join(bringup.SECRETS)}.")
         if _is_external(name, directory):
             hint = "Change it on your own server (docs/concepts/security.md), or unset the variable."
-            raise errors.BadArgument("change", name, "it is set in the environment, not by the stack", hint)
+            raise errors.BadArgument("change", name, "it is set in the environment or `.env`, not by the stack", hint)
     unused = _running_state(directory).unused_services()
     if unused_names := sorted(unused & set(names)):
         raise errors.BadArgument(
@@ -61,7 +61,8 @@ def _is_external(name: str, directory: Path) -> bool:
     if name == "backup":
         lines, exported = read_variables()
         return "TIERING_BACKUP_KEY" in exported or is_reference(lines.get("TIERING_BACKUP_KEY", ""))
-    return name in find_given_services(env_file=ENV_FILE)
+    # An exported URL counts even if it is the stack's, because it would keep the former password.
+    return name in find_given_services() | find_given_services(directory, ENV_FILE)
 
 
 def _running_state(directory: Path) -> StackState:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import socket
 
 import pytest
 
+from deployments.runtime.stack_secrets import choose_secrets
 from tests.support.commands import run_in_process
 from tiering.embedded import Stack, find_given_services
+from tiering.regions.embedded import resume_servers
 
 OWN_LINES = [
     "TIERING_HOT_PG_URL=postgresql://tiering:secret@127.0.0.1:5432/shop",
@@ -53,3 +56,24 @@ def test_only_the_urls_of_another_stack_are_saved_and_reported(tmp_path, writer,
     stack.write_env(env)
     assert [copy.read_text() for copy in stack.directory.glob("*.env")] == [former_text] * copy_count
     assert len(reports) == copy_count
+
+
+@pytest.mark.slow
+def test_server_with_a_port_from_a_rebuild_is_the_stacks_own(tmp_path, monkeypatch):
+    """A rebuild keeps the former ports, which may be outside the stack's range."""
+    monkeypatch.chdir(tmp_path)
+    env = tmp_path / ".env"
+    stack = Stack(tmp_path / ".stack", ["postgres"])
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        free_port = listener.getsockname()[1]
+    port = stack.state.port("postgres", preferred=free_port)
+    try:
+        stack.up()
+        stack.write_env(env)
+        assert "postgres" in choose_secrets([], stack.directory)
+        stack.stop("postgres")
+        with socket.create_server(("127.0.0.1", port)):
+            assert resume_servers(stack, ["postgres"], env, lambda *_: None)
+        assert stack.postgres.url("trading") in env.read_text()
+    finally:
+        stack.down()

@@ -56,10 +56,11 @@ def resume_servers(stack: Stack, servers: list[str], env: Path, report: Report) 
     """Start servers that are down. Return whether one has a new port, which is then written to `env`."""
     require_primary(stack, env, report)
     old_ports = [stack.port(name) for name in servers]
+    given = find_given_services(stack.directory, env)  # while the URLs still have the stack's ports
     stack.resume(servers)
     if old_ports == [stack.port(name) for name in servers]:
         return False
-    stack.write_env(env, given=find_given_services(stack.directory, env))
+    stack.write_env(env, given=given)
     return True
 
 
