@@ -129,8 +129,10 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             return hot_documents, warm_documents
 
         ownership = Ownership(warm, hot, open_claim_holders(settings, open_guarded_documents))
-        objects = open_unguarded_bucket(settings, settings.lake_bucket).with_guard(ownership.guard(LAKE))
-        files = open_unguarded_bucket(settings, settings.files_bucket).with_guard(ownership.guard(FILES))
+        lake_guard, files_guard = (ownership.guard(name, needs_bucket=True) for name in (LAKE, FILES))
+        objects = open_unguarded_bucket(settings, settings.lake_bucket).with_guard(lake_guard)
+        files = open_unguarded_bucket(settings, settings.files_bucket).with_guard(files_guard)
+        mirror_guard = ownership.guard(LAKE)
 
         @cache
         def open_lake() -> IcebergLake:
@@ -157,8 +159,8 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             heat=heat,
             lake_endpoint=LakeEndpoint.from_settings(settings),
             ownership=ownership,
-            open_mirrors=partial(_open_mirrors, settings, policies, objects.guard),
-            open_regions=partial(_open_mirrors, settings, policies, objects.guard, needs_database=False),
+            open_mirrors=partial(_open_mirrors, settings, policies, mirror_guard),
+            open_regions=partial(_open_mirrors, settings, policies, mirror_guard, needs_database=False),
             open_backups=partial(_open_backups, settings, ownership.guard(VAULT)),
             platform_url=settings.platform_url,
             region=settings.region or (policies.regions.primary if policies.regions else ""),

@@ -149,13 +149,18 @@ class S3Bucket:
             lockable: enable Object Lock, which implies versioning. Only applied to a new bucket.
         """
         is_new = False
+        bucket = self
         try:
             self.require_bucket()
         except NotFound:
-            is_new = self._create_bucket(lockable)
+            if self.guard:
+                with contextlib.suppress(NotFound):  # it reports a missing bucket only after it has checked the owner
+                    self.guard(False)
+            bucket = self.with_guard(None)
+            is_new = bucket._create_bucket(lockable)
         if versioned and (is_new or not self.is_shared):
             with contextlib.suppress(Unsupported), map_errors("enable versioning on", self._name):
-                self._client.put_bucket_versioning(Bucket=self._name, VersioningConfiguration={"Status": "Enabled"})
+                bucket._client.put_bucket_versioning(Bucket=self._name, VersioningConfiguration={"Status": "Enabled"})
 
     def enable_object_lock(self) -> None:
         """Enable versioning and Object Lock on a bucket that has no Object Lock. Neither can be disabled afterwards."""

@@ -127,11 +127,11 @@ class Ownership:
             self._installation_id = claim.installation_id
         return self._installation_id
 
-    def guard(self, name: str) -> WriteGuard:
-        """Return the guard for a store's adapter."""
+    def guard(self, name: str, *, needs_bucket: bool = False) -> WriteGuard:
+        """Return the guard for a store's adapter. With `needs_bucket`, it raises NotFound for a missing bucket."""
         # If both tiers are in one MongoDB database, it has a single claim, under the hot tier's name.
         is_one_mongo = name == plan.WARM_MONGO and name not in self.holders
-        return WriteGuard(_StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name))
+        return WriteGuard(_StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name, needs_bucket=needs_bucket))
 
     def replace_claim(
         self,
@@ -266,9 +266,10 @@ class _StoreCheck:
     claim has changed since the last check. If it does not answer, the configured address must be the one in the claim.
     """
 
-    def __init__(self, ownership: Ownership, name: str) -> None:
+    def __init__(self, ownership: Ownership, name: str, *, needs_bucket: bool = False) -> None:
         self._ownership = ownership
         self._name = name
+        self._needs_bucket = needs_bucket
         self._passed_token: str | None = None
 
     def __call__(self) -> OwnerClaim | None:
@@ -278,8 +279,10 @@ class _StoreCheck:
         # The store is not configured, so the write will fail with an error of its own.
         if name not in ownership.holders:
             return None
-        claim = ownership.holders[name].read(is_needed=True).claim
-        if _claim_token(claim) == self._passed_token:
+        store = ownership.holders[name].read(is_needed=True)
+        claim = store.claim
+        is_missing = self._needs_bucket and not store.exists
+        if _claim_token(claim) == self._passed_token and not is_missing:
             return claim
         try:
             claim = ownership.require(f"write to the {name}", [name], [name]).claim
@@ -291,6 +294,11 @@ class _StoreCheck:
                 raise
         else:
             self._passed_token = _claim_token(claim)
+        # Some object stores would create the bucket, without a claim, versioning or Object Lock.
+        if is_missing:
+            hint = f"Correct {plan.SETTINGS[store.name]}, or run `tiering install` to create a new bucket."
+            error = errors.NotFound("write to", str(store), "no such bucket", hint)
+            raise error.with_summary("The S3 bucket does not exist.")
         return claim
 
 
