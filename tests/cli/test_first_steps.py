@@ -134,11 +134,29 @@ def test_missing_privilege_opens_with_a_plain_sentence(run, fresh_settings, monk
 
 
 def test_missing_bucket_opens_with_a_plain_sentence(run, install, monkeypatch):
-    """This takes a read, because the embedded S3 server creates a bucket at the first write."""
     install("model_artifacts")
     edit_settings(monkeypatch, "FILES_BUCKET", "$", "-typo")
-    done = run("plan")
-    assert done.stderr.startswith("The S3 bucket does not exist."), done.stderr
+    for words in (["files", "put", "model_artifacts", __file__], ["plan"]):
+        done = run(*words)
+        assert done.stderr.startswith("The S3 bucket does not exist."), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "pattern", "replacement", "opening"),
+    [
+        ("S3_SECRET_KEY", ".+", "mistyped", "Warning: the lake cannot be used. S3 rejected the secret key."),
+        ("S3_URL", PORT, "{closed}", "Warning: the lake cannot be used. Cannot connect to S3."),
+        ("LAKE_BUCKET", "$", "-typo", "Created the bucket"),
+    ],
+)
+def test_install_reports_a_mistake_about_s3(run, install, monkeypatch, name, pattern, replacement, opening):
+    install("market_bars")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        edit_settings(monkeypatch, name, pattern, replacement.format(closed=closed.getsockname()[1]))
+        done = run("install", "--at", AT)
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.startswith(opening), done.stderr
 
 
 def test_mistakes_about_s3_open_with_a_plain_sentence(run, install, fresh_settings, monkeypatch):
@@ -148,6 +166,7 @@ def test_mistakes_about_s3_open_with_a_plain_sentence(run, install, fresh_settin
         insert_bar(fresh_settings, "market_bars", day)
     assert run("run", "hot-to-warm", "--at", AT).returncode == 0
     for name, pattern, replacement, sentence in (
+        ("LAKE_BUCKET", "$", "-typo", "The S3 bucket does not exist."),
         ("S3_ACCESS_KEY", ".+", "unknown", "S3 does not know the access key."),
         ("S3_SECRET_KEY", ".+", "mistyped", "S3 rejected the secret key."),
         ("S3_URL", PORT, "{closed}", "Cannot connect to S3."),
@@ -157,3 +176,5 @@ def test_mistakes_about_s3_open_with_a_plain_sentence(run, install, fresh_settin
             edit_settings(mistake, name, pattern, replacement.format(closed=closed.getsockname()[1]))
             done = run("run", "warm-to-cold", "--at", AT)
         assert done.stderr.startswith(sentence), done.stderr
+    corrected = run("run", "warm-to-cold", "--at", AT)
+    assert "COMMITTED" in corrected.stdout, corrected.stderr

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import combinations
 
 from tiering import errors
@@ -17,7 +18,7 @@ from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.backups import open_backup_location, require_backup_capability
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
 from tiering.stores.opening import Stores
-from tiering.stores.owner.holders import find_nested_installation
+from tiering.stores.owner.holders import WAIT_SECONDS, find_nested_installation
 from tiering.stores.owner.plan import FILES, LAKE, PREFIX, SETTINGS, VAULT
 from tiering.stores.ports import Bucket
 
@@ -25,6 +26,14 @@ log = logging.getLogger(__name__)
 
 EXPIRY_HINT = "Limit that rule to other prefixes, or choose another location."
 _SIDE_BY_SIDE_HINT = "Use prefixes side by side, such as `company/tiering/lake` and `company/tiering/backups`."
+
+
+@dataclass(frozen=True, slots=True)
+class BucketSurvey:
+    """The stores whose buckets do not exist, and whether every bucket denies access."""
+
+    missing_names: list[str]
+    is_denied: bool
 
 
 def used_buckets(settings: Settings, stores: Stores) -> dict[str, Bucket]:
@@ -43,6 +52,35 @@ def used_buckets(settings: Settings, stores: Stores) -> dict[str, Bucket]:
             cause = f"the {name} {bucket.bucket} and the {other_name} {other.bucket} overlap"
             raise errors.SettingsError("use", SETTINGS[other_name], cause, _SIDE_BY_SIDE_HINT)
     return {name: bucket for name, bucket in buckets.items() if name != FILES or has_file_datasets(stores.policies)}
+
+
+def survey_buckets(buckets: Mapping[str, Bucket], warn: Callable[[str], None]) -> BucketSurvey:
+    """Try the buckets with a short timeout, and warn once for each endpoint that fails."""
+    missing_names = []
+    denied_count = 0
+    failures: dict[str, errors.TieringError] = {}
+    for name, bucket in buckets.items():
+        url = bucket.endpoint.url
+        if isinstance(failures.get(url), errors.TransientError):
+            continue
+        try:
+            bucket.with_timeout(WAIT_SECONDS).require_bucket()
+        except errors.NotFound:
+            missing_names.append(name)
+        except errors.TieringError as exc:
+            denied_count += isinstance(exc, errors.AccessDenied)
+            if url not in failures:
+                warn(f"Warning: the {name} cannot be used. {exc}")
+                warn("The hot and warm tiers work without it. Run `tiering install` again once it is fixed.")
+            failures[url] = exc
+    return BucketSurvey(missing_names, denied_count == len(buckets))
+
+
+def report_new_bucket(name: str, bucket: Bucket, warn: Callable[[str], None]) -> None:
+    """Say that a missing bucket has been created, if it has, because its name may be mistyped."""
+    with suppress(errors.TieringError):  # the attempt to create it has logged the reason
+        bucket.with_timeout(WAIT_SECONDS).require_bucket()
+        warn(f"Created the bucket {bucket.bucket}. If you meant an existing one, correct {SETTINGS[name]}.")
 
 
 def require_capable_buckets(buckets: Mapping[str, Bucket], installation_id: str) -> dict[str, Bucket]:

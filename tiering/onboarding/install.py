@@ -21,7 +21,7 @@ from tiering.lifecycle.schema import (
     survey_subjects,
 )
 from tiering.model import Dataset, Form
-from tiering.onboarding.buckets import require_capable_buckets, used_buckets
+from tiering.onboarding.buckets import report_new_bucket, require_capable_buckets, survey_buckets, used_buckets
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 
@@ -50,14 +50,19 @@ def install_policy(
     moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
     require_sources(stores, datasets)
-    buckets = used_buckets(settings, stores)
+    all_buckets = used_buckets(settings, stores)
+    survey = survey_buckets(all_buckets, warn)
+    buckets = {} if survey.is_denied else all_buckets  # each step would repeat the warning
     if not stores.ownership.survey(buckets).refusal:  # only the owner may probe, and it does so before it claims
         buckets = require_capable_buckets(buckets, stores.ownership.installation_id())
     require_own_stores(stores)
     install_tables(stores, allowed_publications)
-    create_buckets(stores, enables_lock=enables_lock)
-    if backed_up_stores(settings):
-        create_bucket(settings)
+    if enables_lock or not survey.is_denied:
+        create_buckets(stores, enables_lock=enables_lock)
+        if backed_up_stores(settings):
+            create_bucket(settings)
+    for name in survey.missing_names:
+        report_new_bucket(name, all_buckets[name], warn)
     buckets = require_capable_buckets(buckets, stores.ownership.installation_id())
     require_own_stores(stores)  # claims the new buckets
     require_capable_buckets(buckets, stores.ownership.installation_id())  # those that are probed by their claim
