@@ -51,3 +51,9 @@ def test_a_script_may_pass_values_that_are_not_offered(name, parameters, is_vali
 def test_the_pretended_time_comes_last_and_says_that_it_deletes(name):
     last_field = max(schema_of(name)["properties"].values(), key=lambda field: field["position"])
     assert last_field["title"] == "at: pretend it is this time, and delete NOW what would be due then"
+
+
+def test_the_first_page_has_the_moves_backups_and_drills():
+    names = [name for name, entry in ENTRIES.items() if "start-here" in entry["tags"]]
+    assert {name.partition("/")[0] for name in names} == {"hot-to-warm", "warm-to-cold", "backup", "dr-drill"}
+    assert len(names) <= 25
