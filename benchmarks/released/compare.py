@@ -204,7 +204,8 @@ def latest_status(ground: BenchmarkContext) -> Iterator[Row]:
 
 def latest_query(ground: BenchmarkContext) -> Iterator[Row]:
     pairs = _pairs(ground, partial(_command_side, ground, ("query", STATEMENT)), warm_up=True, release=LATEST)
-    yield lower(LATEST_QUERY, "s", pairs, LATEST, ground.size(*NOISE), "the whole process of `tiering query`")
+    # At either size this is mostly start-up, so it has the small size's margin.
+    yield lower(LATEST_QUERY, "s", pairs, LATEST, max(NOISE), "the whole process of `tiering query`")
 
 
 def latest_backup(ground: BenchmarkContext) -> Iterator[Row]:

@@ -19,7 +19,7 @@ from tiering.erasure.samples import erase_restored_samples
 from tiering.lifecycle.integrity.marks import declare_divergence
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.undo.undo_requests import block_erasures, undo_moves
 from tiering.model import State, Transition
 from tiering.stores.ledger.validations import SAMPLES

@@ -11,8 +11,8 @@ from tiering.cli import output
 from tiering.context import load_policies
 from tiering.model import Tier
 from tiering.model.text import format_bytes
-from tiering.monitor import collect_maps
-from tiering.monitor.plan import SYMBOLS, TIERS, DatasetMap, data_issues
+from tiering.monitor import collect_maps, plan
+from tiering.monitor.plan import SYMBOLS, TIERS, DatasetMap
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
 
@@ -64,8 +64,9 @@ def print_maps(maps: list[DatasetMap]) -> None:
     output.emit(None, False, output.Table("data map", headers, rows, optional=["rows", "to", "from"]))
     if rows:
         output.print_text("  ".join(f"{symbol} {kind}" for kind, symbol in SYMBOLS.items()))
-    for issue in data_issues(maps):
-        output.note(f"{issue.title}: {issue.detail}. {issue.remedy}")
+    if any(data_map.needs_attention for data_map in maps):  # only then are the alert rules imported
+        for issue in plan.data_issues(maps):
+            output.note(f"{issue.title}: {issue.detail}. {issue.remedy}")
 
 
 def _format_tier_size(data_map: DatasetMap, tier: Tier) -> str:

@@ -84,8 +84,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     command = sys.argv[1] if arguments is None and sys.argv[1:] else ""  # another program's process is not ours to tune
     if command == "status":
         gc.disable()  # it ends within seconds, and nearly all its objects belong to modules
-        os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # the search reads every installed package's metadata
     if command in ("query", "status"):
+        os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # the search reads every installed package's metadata
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy would start a spinning thread for each core
     try:
         with _interruptible():

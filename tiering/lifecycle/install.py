@@ -20,7 +20,7 @@ from tiering.lifecycle.definitions.pin import apply_edits, apply_table_edits, pi
 from tiering.lifecycle.documents import locations, times
 from tiering.lifecycle.documents.ownership import mark_collections, require_tierable_collection
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.planning.survey import count_late_rows, read_grid
+from tiering.lifecycle.planning.hot_survey import count_late_rows, read_grid
 from tiering.lifecycle.schema.columns import (
     ColumnLayout,
     read_layout,

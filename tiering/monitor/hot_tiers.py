@@ -11,8 +11,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from typing_extensions import override
 
-from tiering.lifecycle import list_leaf_tables, read_row_estimate, survey_files
-from tiering.lifecycle.documents import list_hot_units
+from tiering import lifecycle
+from tiering.lifecycle import documents
 from tiering.lifecycle.planning import survey_hot_table
 from tiering.model import Dataset, Residence, Tier
 from tiering.model.document_time import time_field
@@ -84,7 +84,7 @@ class _HotDocumentTier(HotTier):
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        return list_hot_units(self.stores, self.dataset, is_routine=True)
+        return documents.list_hot_units(self.stores, self.dataset, is_routine=True)
 
     @override
     def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
@@ -97,7 +97,7 @@ class _HotFileTier(HotTier):
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        return survey_files(self.stores, self.dataset)
+        return lifecycle.survey_files(self.stores, self.dataset)
 
 
 def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
@@ -113,9 +113,9 @@ def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
 def measure_child_table(stores: Stores, child: Dataset) -> UnitTotal:
     """Estimate the rows and bytes in a child's own table. A survey has only those whose parent row has left."""
     with stores.hot.transaction("measure", child.name, read_only=True) as connection:
-        tables = list_leaf_tables(connection, child.table)
+        tables = lifecycle.list_leaf_tables(connection, child.table)
         is_large = count_pages(connection, child.table) > time_survey.SMALL_PAGES_MAX
-        rows = round(read_row_estimate(connection, child.table)) if is_large else 0
+        rows = round(lifecycle.read_row_estimate(connection, child.table)) if is_large else 0
         rows = rows or sum(estimate_row_counts(connection, tables).values())
         return UnitTotal(rows=rows, size_bytes=sum(partitions.size_bytes(connection, table) for table in tables))
 

@@ -14,8 +14,8 @@ from tests.support.setups.shop import PARENT_AND_CHILD, OrdersInstallation
 from tests.support.time_keys import EPOCH_MILLIS, KEY_TYPES, make_key, make_undated_keys, policy_keys
 from tiering import access
 from tiering.context import open_current_stores, reuse_stores
+from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.planning.row_survey import count_units
-from tiering.lifecycle.planning.survey import read_grid
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger.survey import newest_row_time
 from tiering.stores.postgres.connection import fetch_value

@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.compliance import HoldChange, Subject, held_until, holds_in_force
-from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.model import Unit
 from tiering.policy.spans import add_span
 from tiering.stores.ledger.compliance import HoldRow, hold_rows, server_time

@@ -23,7 +23,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
 from tiering.lifecycle.plan.grid import UnitGrid
-from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retries import retry_patiently
 from tiering.lifecycle.tables.stored_rows import find_stored_rows, same_key
 from tiering.model import Dataset, State, Unit

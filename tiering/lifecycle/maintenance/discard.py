@@ -18,7 +18,8 @@ from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.planning.survey import count_late_rows, list_remaining_units, read_grid
+from tiering.lifecycle.planning.hot_survey import count_late_rows, read_grid
+from tiering.lifecycle.planning.survey import list_remaining_units
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import DROPPED_TABLE_GUIDE, is_dropped
 from tiering.model import Dataset, Residence, State, Tier, Transition, Unit

@@ -15,7 +15,7 @@ from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveGroup, group_moves
 from tiering.lifecycle.planning import table_search
-from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.lifecycle.space.budget import begin_wave, record_wait

@@ -37,7 +37,7 @@ from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.maintenance.convert import prepare_return
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
 from tiering.lifecycle.untier import documents as untier_documents

@@ -119,6 +119,11 @@ class DatasetMap:
         return mask
 
     @property
+    def needs_attention(self) -> bool:
+        """Whether `data_issues` has something to report."""
+        return bool(self.problem or self.conflict_count or self.quarantined)
+
+    @property
     def is_wholly_held(self) -> bool:
         """Whether a legal hold covers the whole dataset, including future units."""
         return any(hold.begin is None for hold in self.holds)
