@@ -180,7 +180,7 @@ def _find_sample_versions(stores: Stores, key: str, data: bytes) -> list[tuple[s
     return []
 
 
-def _require_no_hold(dataset: Dataset, reason: str) -> None:
+def _require_no_hold(dataset: Dataset, reason: str | None) -> None:
     if reason:
         hint = "Run it again after `tiering hold lift`."
         raise errors.HeldError(OPERATION, dataset.name, f"under legal hold: {reason}", hint)
