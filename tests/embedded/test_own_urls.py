@@ -45,6 +45,16 @@ def test_own_urls_on_this_machine_and_their_keys_are_kept(tmp_path):
     assert env.read_text().splitlines()[: len(OWN_LINES)] == OWN_LINES
 
 
+@pytest.mark.parametrize(("access_key", "lake"), [("mine", "tiering-lake"), ("tiering", "my-lake")])
+def test_own_s3_on_a_port_that_a_stack_could_have_is_kept(tmp_path, access_key, lake):
+    env = tmp_path / ".env"
+    text = f"TIERING_S3_URL=http://127.0.0.1:30900\nTIERING_S3_ACCESS_KEY={access_key}\nTIERING_LAKE_BUCKET={lake}\n"
+    env.write_text(text)
+    stack = Stack(tmp_path / ".stack")
+    stack.write_env(env, given=find_given_services(stack.directory, env))
+    assert env.read_text().startswith(text)
+
+
 @pytest.mark.parametrize(("writer", "copy_count"), [(".stack", 0), ("deleted", 1)])
 def test_only_the_urls_of_another_stack_are_saved_and_reported(tmp_path, writer, copy_count):
     env = tmp_path / ".env"

@@ -69,8 +69,7 @@ def test_going_to_production(fresh_settings):
         shell = Shell(shop.directory, prepared=False, variables=keys)
         servers = {
             "postgresql://owner:password@db.example.com/shop": shop.url,
-            # `up` would take 127.0.0.1 with this port for an embedded server's address, and replace it.
-            "https://s3.us-east-1.amazonaws.com": fresh_settings.s3_url.replace("127.0.0.1", "localhost"),
+            "https://s3.us-east-1.amazonaws.com": fresh_settings.s3_url,
             "acme-lake": fresh_settings.lake_bucket,
             "acme-files": fresh_settings.files_bucket,
             "jsons://alerts.example.com/tiering": f"json://127.0.0.1:{webhook_port}",

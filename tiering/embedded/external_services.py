@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
 
 from tiering.config.prefect_api import is_reference
 from tiering.embedded.env_file import is_embedded_url
 from tiering.embedded.ports import PORTS
 from tiering.embedded.processes import inherited_environment
+from tiering.embedded.s3 import ACCESS_KEY, LAKE
 from tiering.embedded.state import StackState
 from tiering.settings import read_variables
 
@@ -38,14 +40,21 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
         port = StackState(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
         if any(not is_embedded_url(environment[v], port) for v in variables if v in environment):
             external.add(service)
-        if any(_is_users_url(lines[v], port) for v in variables if lines.get(v) and v not in environment):
+        urls = [lines[name] for name in variables if lines.get(name) and name not in environment]
+        other_urls = [url for url in urls if not is_embedded_url(url.replace("localhost:", "127.0.0.1:"), port)]
+        has_own_names = service == "s3" and not _has_stack_s3_names(lines, directory)
+        if any(has_own_names or not _is_stack_url(url) for url in other_urls):
             external.add(service)
     return external
 
 
-def _is_users_url(url: str, port: int | None) -> bool:
-    """Return whether no stack has written a URL of `.env`. It may be that of a deleted stack, or have a former port."""
-    if is_embedded_url(url.replace("localhost:", "127.0.0.1:"), port):
-        return False
+def _is_stack_url(url: str) -> bool:
+    """Return whether a stack may have written a URL of `.env`: a deleted one, or this one before its port changed."""
     match = _STACK_URL.match(url)
-    return not (match and int(match[1]) in PORTS)
+    return match is not None and int(match[1]) in PORTS
+
+
+def _has_stack_s3_names(lines: Mapping[str, str], directory: Path | None) -> bool:
+    """Return whether `.env` has a stack's access key and lake. An S3 URL alone does not show whose server it is."""
+    lake = StackState(directory).name("lake_bucket", LAKE) if directory else LAKE
+    return lines.get("TIERING_S3_ACCESS_KEY") == ACCESS_KEY and lines.get("TIERING_LAKE_BUCKET", lake) == lake

@@ -16,6 +16,7 @@ from tiering.embedded.state import StackState, write_private
 
 LAKE = "tiering-lake"
 BUCKETS = (LAKE, "tiering-backup", "tiering-files")
+ACCESS_KEY = "tiering"
 REGION = "us-east-1"
 PROBE = "stack-probe"
 # Every component of SeaweedFS listens on ports, by default on well-known ones.
@@ -45,7 +46,7 @@ class EmbeddedS3:
     @property
     def credentials(self) -> tuple[str, str]:
         """Access key and secret key."""
-        return "tiering", self._state.secret("s3")
+        return ACCESS_KEY, self._state.secret("s3")
 
     def client(self, attempts: int = 2) -> Any:
         """Return a thread-safe boto3 client. With one attempt it has a short timeout, for probes.
