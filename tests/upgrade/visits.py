@@ -8,7 +8,10 @@ from tests.support.setups.installation import Installation
 from tests.upgrade.releases import check_out
 
 MOVE = """
+import functools, pyarrow.parquet as pq
 from tiering.cli.main import run
+# That release requires PyArrow below 27, which has this default.
+pq.ParquetWriter.__init__ = functools.partialmethod(pq.ParquetWriter.__init__, data_page_version="1.0")
 assert run("init visits --after 6mo --out deployments/policies.yaml".split()) == 0
 assert run(["install"]) == 0
 assert run("run warm-to-cold --at 2022-01-16T00:00Z".split()) == 0

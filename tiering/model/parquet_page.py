@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+DATA_PAGE_VERSION = "1.0"
+"""What we write, whatever PyArrow's default. Every engine reads it, and an erasure searches such pages undecoded."""
+
 
 class ParquetPage(NamedTuple):
     """A page's header. `offset` is where its stored bytes begin."""

@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 
 from tiering import errors
 from tiering.model import EXACT_COLUMN
+from tiering.model.parquet_page import DATA_PAGE_VERSION
 from tiering.query.engine import DatasetScan, Progress, duck_type, quote_identifier, quote_literal
 from tiering.query.stores import duck
 from tiering.stores.arrow.sizes import decode_dictionary, size_bound, split_batch
@@ -111,7 +112,10 @@ def _write_file(
     path = f"{directory}/rows-{next(_PART_NUMBERS)}.parquet"
     options = {"use_dictionary": False, "write_statistics": False, "store_decimal_as_integer": True}
     try:
-        with open(path, "wb") as file, pq.ParquetWriter(file, schema, compression="lz4", **options) as writer:
+        with (
+            open(path, "wb") as file,
+            pq.ParquetWriter(file, schema, compression="lz4", data_page_version=DATA_PAGE_VERSION, **options) as writer,
+        ):
             for batch in batches:
                 writer.write_batch(batch)
     except OSError as exc:

@@ -22,6 +22,7 @@ from tiering import errors
 from tiering.access.plan.calendars import ZONES
 from tiering.access.preload.keys import day_before, habit_of, trading_hours_for
 from tiering.access.preload.plan.habits import SLOT_SECONDS, DayReads, Ints
+from tiering.model.parquet_page import DATA_PAGE_VERSION
 from tiering.stores.arrow.pages import check_pages, open_parquet
 from tiering.stores.limits import fetch_bytes, over_limit_error
 from tiering.stores.opening import Stores
@@ -72,7 +73,8 @@ def _store_entries(stores: Stores, first: str, last: str, minutes: Iterable[read
     milliseconds, _, number = first.partition("-")
     key = f"{PREFIX}{int(milliseconds):015d}-{int(number):06d}.parquet"
     file = io.BytesIO()
-    pq.write_table(_to_table(minutes).replace_schema_metadata({_LAST: last.encode()}), file, compression="zstd")
+    table = _to_table(minutes).replace_schema_metadata({_LAST: last.encode()})
+    pq.write_table(table, file, compression="zstd", data_page_version=DATA_PAGE_VERSION)
     data = file.getvalue()
     try:
         stores.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())

@@ -19,6 +19,7 @@ import pyarrow as pa
 from pyarrow import compute, csv, parquet
 
 from tiering.errors import BadArgument, PermanentError
+from tiering.model.parquet_page import DATA_PAGE_VERSION
 from tiering.model.plain import plain
 from tiering.process.files import replace_file
 from tiering.query.export import xlsx
@@ -143,7 +144,7 @@ def _write_delimited(schema: pa.Schema, parts: Iterable[pa.Table], stream: Any, 
 def _write_parquet(schema: pa.Schema, parts: Iterable[pa.Table], stream: Any) -> None:
     group = []
     group_bytes = 0
-    with parquet.ParquetWriter(stream, schema, compression="zstd") as writer:
+    with parquet.ParquetWriter(stream, schema, compression="zstd", data_page_version=DATA_PAGE_VERSION) as writer:
         for part in parts:
             group.append(part)
             group_bytes += part.nbytes

@@ -22,6 +22,7 @@ import pyarrow.parquet as pq
 
 from tiering.errors import CorruptCopy, SchemaMismatch, StoreFull, StoreUnavailable
 from tiering.model import EXACT_COLUMN, Column, Kind
+from tiering.model.parquet_page import DATA_PAGE_VERSION
 from tiering.stores import scratch_space
 from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
@@ -172,7 +173,7 @@ def _write_sorted_file(
     output = _HashingWriter(file)
     with (
         pa.BufferedOutputStream(pa.PythonFile(output, "w"), _SINK_BYTES) as sink,
-        pq.ParquetWriter(sink, schema, **options) as writer,
+        pq.ParquetWriter(sink, schema, data_page_version=DATA_PAGE_VERSION, **options) as writer,
     ):
         for group in Progress("write parquet", subject, rows.row_count).track(read_ahead(groups)):
             writer.write_table(group, row_group_size=per_group)
