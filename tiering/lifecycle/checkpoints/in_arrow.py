@@ -227,9 +227,9 @@ def _unexpected_pairs(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
         flags = [pc.is_nan(side).cast(pa.int8()) for side in (a, b)]
         by_flags = pc.not_equal(*flags) if check.operand == "=" else _VIOLATED_BY[check.operand](*flags)
         unexpected = pc.if_else(has_nan, by_flags, unexpected)
-    if check.operand != "=" or check.missing is NullHandling.ANY:
+    if check.missing is NullHandling.ANY:
         return _mask_or_none(unexpected)
-    lacks_a_value = pc.xor if check.missing is NullHandling.ALL else pc.or_
+    lacks_a_value = pc.xor if check.missing is NullHandling.ALL or check.operand == ">=" else pc.or_
     return union_masks([unexpected, lacks_a_value(a.is_null(), b.is_null())])
 
 

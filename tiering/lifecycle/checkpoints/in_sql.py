@@ -265,9 +265,13 @@ def _unexpected_condition(check: CompiledCheck) -> sql.Composable | None:
 
 
 def _unexpected_pair(check: CompiledCheck) -> sql.Composable:
-    """An order is unknown if one value is NULL, but Great Expectations counts such a pair as unequal."""
+    """A pair with a NULL is unexpected unless it is ignored. Only `>=` accepts two NULLs."""
     if check.operand != "=":
         template = f"{{a}} {_VIOLATED_BY[check.operand]} {{b}}"
+        if check.missing is NullHandling.NONE and check.operand == ">":
+            template = f"({template}) IS NOT FALSE"
+        elif check.missing is not NullHandling.ANY:
+            template = f"({template} OR ({{a}} IS NULL) <> ({{b}} IS NULL))"
     else:
         template = {
             NullHandling.ANY: "{a} <> {b}",
@@ -311,14 +315,14 @@ def _count_duplicates(connection: Connection, relation: sql.Composable, check: C
            FROM (SELECT count(*) AS n FROM {} WHERE {} GROUP BY {} HAVING count(*) > 1) AS twice"""
     )
     ((rows, values),) = fetch(
-        connection, statement.format(relation, _no_nulls_condition(check), column_list(check.expectation.columns))
+        connection, statement.format(relation, _not_missing_condition(check), column_list(check.expectation.columns))
     )
     return rows, values
 
 
-def _no_nulls_condition(check: CompiledCheck) -> sql.Composable:
-    """Great Expectations finds duplicates with a join, which a row with a NULL never satisfies."""
-    return sql.SQL(" AND ").join(sql.SQL("{} IS NOT NULL").format(_quote_column(column)) for column in check.columns)
+def _not_missing_condition(check: CompiledCheck) -> sql.Composable:
+    """Select the rows that are compared. Among them, NULL equals NULL."""
+    return sql.SQL("NOT ({})").format(_missing_condition(check) or sql.SQL("false"))
 
 
 def _collect_samples(split: SplitRelation, check: CompiledCheck, columns: Sequence[Column]) -> Samples:
@@ -337,7 +341,7 @@ def _fetch_samples(
                        ) AS counted WHERE rows_of_key > 1) AS twice"""
         tested_columns = column_list(check.expectation.columns)
         rows = sql.SQL(template).format(
-            relation, _no_nulls_condition(check), tested=tested_columns, shown=column_list(column_names)
+            relation, _not_missing_condition(check), tested=tested_columns, shown=column_list(column_names)
         )
         column_names.append("rows_of_key")
     else:
