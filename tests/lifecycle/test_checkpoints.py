@@ -185,8 +185,8 @@ def test_valid_unit_with_nulls_is_scanned_once(connection: Connection) -> None:
     report = validate(connection, has_unique_key=True)
     assert fetch_value(connection, scans) == before + 1
     assert report.validation
-    # The ranges of open and low, and their pair.
-    assert sum(one["result"].get("missing_count", 0) for one in report.validation["results"]) == 3
+    # The ranges of open and low, and the four pairs that have one of them.
+    assert sum(one["result"].get("missing_count", 0) for one in report.validation["results"]) == 6
 
 
 def test_an_empty_unit_fails(connection: Connection) -> None:

@@ -101,6 +101,7 @@ def read_values(file, chunk):
 def write_one_group(batch: pa.RecordBatch, **options) -> io.BytesIO:
     """Write a file with the encodings of releases up to 0.3."""
     encodings = {"use_dictionary": ["body", "_exact"], "column_encoding": {"image": "DELTA_LENGTH_BYTE_ARRAY"}}
+    encodings["data_page_version"] = "1.0"
     pq.write_table(
         pa.table(batch), file := io.BytesIO(), compression="zstd", store_schema=False, **encodings, **options
     )
