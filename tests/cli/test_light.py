@@ -73,7 +73,7 @@ def test_read_only_commands_import_no_data_libraries(
     assert run("install").returncode == 0
     for words in (["plan", "--json"], ["explain", "market_bars", "--json"], ["hold", "list"]):
         found = imported_by(tmp_path, fresh_settings, *words)
-        assert not packages(found) & NEVER, words
+        assert packages(found) & NEVER == set(), words
         assert "tiering.lifecycle.api" not in found, words
 
 

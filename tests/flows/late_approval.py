@@ -45,11 +45,20 @@ def approve_late(
         form = read_form(run)
         client.request("PATCH", f"/deployments/{deployment}", json=LIMIT_OF_0_3)
         clock = client.create_flow_run_from_deployment(deployment, parameters=parameters).id
+        read_form(clock)
+        for paused_run in (run, clock):
+            _revoke_lease(client, paused_run)
         wait_until(lambda: _has_lost_its_lease(client, clock), "Prefect to kill the run that has a limit")
         client.request("PATCH", f"/deployments/{deployment}", json={"concurrency_limit": None})
         assert read_form(run) == form
         submit_form(run, phrase_of(form))
         return wait_until(lambda: _final_state(client, run), "the approved run to end")
+
+
+def _revoke_lease(client: SyncPrefectClient, run: Any) -> None:
+    """Do what an owner's server before Prefect 3.9 does when a run pauses."""
+    if lease_id := client.read_flow_run(run).state.state_details.deployment_concurrency_lease_id:
+        client.release_concurrency_slots_with_lease(lease_id)
 
 
 def _final_state(client: SyncPrefectClient, run: Any) -> State[Any] | None:

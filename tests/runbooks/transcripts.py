@@ -7,6 +7,8 @@ empty lines and the rules under table headings do not count. Nor do the values i
 import re
 
 OMITTED = "..."
+FIRST_USE = "compiling functions for this CPU, once per installation"
+"""A notice that any command may print in a new installation."""
 VARYING = {
     "time": r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(?::[\d.]+)?(?:Z|\+00(?::00)?)",
     "backup_or_drill": r"\d{8}T\d{6,}Z(?:-full-[0-9a-f]{6})?",
@@ -40,7 +42,7 @@ def find_difference(shown, printed):
 
 
 def _significant_lines(text):
-    return [" ".join(line.split()) for line in text.splitlines() if line.strip("─ ")]
+    return [" ".join(line.split()) for line in text.splitlines() if line.strip("─ ") and FIRST_USE not in line]
 
 
 def _pattern_of(text, varying):

@@ -59,7 +59,7 @@ with open_stores(load_settings(), policies) as stores:
             api.run_moves(stores, [move_id], now, "old", tuple(MoveStep)[:step_count])
         with stores.ledger.lease(move_id, "old") as record:
             context = MoveContext(stores, dataset, record, now, "old")
-            kind_of(dataset).load_transitions()[transition].commit(context)
+            kind_of(dataset).transitions[transition].commit(context)
 """
 
 
