@@ -36,7 +36,8 @@ from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.edit import apply_update, split_fields
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
 from tiering.stores.mongo.server.dump import create_collection
-from tiering.stores.mongo.server.entries import OplogPosition, merge_entries
+from tiering.stores.mongo.server.entries import merge_entries
+from tiering.stores.mongo.server.position import OplogPosition
 
 Client = MongoClient[dict[str, Any]]
 SEED = 20261123

@@ -44,7 +44,7 @@ from tiering.monitor.polling import Poller
 from tiering.monitor.runs import PAGE_RUNS, RunCollector
 from tiering.settings import load_settings
 from tiering.stores.ledger.silences import put_silence
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 from tiering.stores.postgres.connection import execute
 
 pytestmark = pytest.mark.slow

@@ -30,7 +30,7 @@ from tiering.model.backup import lsn_number
 from tiering.policy.regions import parse_regions
 from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.regions.embedded import start_embedded_regions
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 SERVICES = ("postgres", "mongo", "s3")
 COMMIT = "SELECT pg_logical_emit_message(true, 'history', '')"

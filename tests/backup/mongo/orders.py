@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from tests.support.wait import wait_until
 from tiering.model.backup import StoreName
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 MONGODB = StoreName.MONGODB
 ORDERS = "trading.orders"

@@ -38,7 +38,7 @@ from tiering.monitor.recovery import check_mongo_recovery
 from tiering.recovery.recover import plan_recovery
 from tiering.settings import load_settings
 from tiering.stores.mongo.server.connection import MongoServer, to_bson_timestamp, to_oplog_position
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 slow = pytest.mark.slow
 LONG_AGO = datetime(2001, 1, 1)

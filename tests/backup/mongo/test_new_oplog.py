@@ -29,7 +29,7 @@ from tiering.model.backup import BackupKind, BackupState, BackupStrategy, StoreS
 from tiering.recovery.plan.drill import choose_points
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 pytestmark = pytest.mark.slow
 

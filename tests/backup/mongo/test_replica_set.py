@@ -22,7 +22,7 @@ from tiering.regions.status import inspect_mongo
 from tiering.regions.switchover import drain_members
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.server.connection import MongoServer, to_oplog_position
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 from tiering.stores.servers.heartbeat import MongoBeats
 
 pytestmark = pytest.mark.slow

@@ -18,8 +18,8 @@ from tiering.backup.stores.mongo import namespaces
 from tiering.backup.stores.mongo.replay import OplogReplay, ReplayRules
 from tiering.model.backup import BackupState
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import read_inventory
+from tiering.stores.mongo.server.position import OplogPosition
 from tiering.stores.servers.heartbeat import MongoBeats
 
 

@@ -19,7 +19,7 @@ from tiering.backup.mongo.oplog import needs_backup
 from tiering.backup.mongo.take import take_mongo_backup
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 pytestmark = pytest.mark.slow
 

@@ -29,7 +29,7 @@ from tiering.backup.stores.mongo.staging import StagedRestore
 from tiering.embedded import Stack
 from tiering.model.backup import Backup
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 Client = MongoClient[dict[str, Any]]
 

@@ -25,7 +25,8 @@ from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.embedded import Stack
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.stores.mongo.server.entries import OplogPosition, affected_documents
+from tiering.stores.mongo.server.entries import affected_documents
+from tiering.stores.mongo.server.position import OplogPosition
 
 Client = MongoClient[dict[str, Any]]
 NAMESPACE = "trading.orders"

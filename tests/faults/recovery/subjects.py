@@ -50,7 +50,7 @@ from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 ROWS = 50
 Contents = dict[str, object]

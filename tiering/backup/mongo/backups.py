@@ -46,8 +46,8 @@ from tiering.settings import Settings
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, with_database
-from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import read_inventory
+from tiering.stores.mongo.server.position import OplogPosition
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 from tiering.stores.servers.schema_shapes import mongo_shape
 

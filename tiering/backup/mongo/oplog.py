@@ -36,7 +36,8 @@ from tiering.model.backup import UPLOAD_SECONDS, LogRange, StoreName
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.oplog_readers import ARCHIVER_COLLECTION, record_archiver_position
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries, parse_entry, raw_wall_time
+from tiering.stores.mongo.server.entries import join_entries, merge_entries, parse_entry, raw_wall_time
+from tiering.stores.mongo.server.position import OplogPosition
 from tiering.stores.servers.heartbeat import COLLECTION as HEARTBEAT_COLLECTION
 
 REPLY_SECONDS = 600

@@ -9,7 +9,8 @@ from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.errors import NotFound
 from tiering.model.backup import LogRange
 from tiering.stores.limits import LOG_RATIO_MAX
-from tiering.stores.mongo.server.entries import OplogPosition, merge_entries
+from tiering.stores.mongo.server.entries import merge_entries
+from tiering.stores.mongo.server.position import OplogPosition
 
 MERGE_SECONDS = 3600
 """Only ranges that begin within this time of the archive's end are merged, so older ones need not be listed again."""

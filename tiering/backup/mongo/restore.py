@@ -41,7 +41,6 @@ from tiering.model.backup import Backup, BackupState, LogRange, StoreName
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.entries import (
-    OplogPosition,
     affected_documents,
     is_command,
     join_entries,
@@ -49,6 +48,7 @@ from tiering.stores.mongo.server.entries import (
     raw_wall_time,
 )
 from tiering.stores.mongo.server.inventory import read_inventory
+from tiering.stores.mongo.server.position import OplogPosition
 
 CAPS_VERSION_MIN = 6
 """MongoDB logs evictions since 5.0, and can change a capped collection's limits since 6.0."""

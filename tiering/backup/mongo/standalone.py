@@ -32,8 +32,8 @@ from tiering.lifecycle.plan import MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
 from tiering.model.text import abbreviate
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
-from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
+from tiering.stores.mongo.server.position import OplogPosition
 
 TIMELINE = "standalone"
 CONSISTENCY = (

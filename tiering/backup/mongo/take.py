@@ -43,8 +43,8 @@ from tiering.stores.mongo.server.connection import (
     split_namespace,
 )
 from tiering.stores.mongo.server.dump import CollectionDropped, read_documents
-from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
+from tiering.stores.mongo.server.position import OplogPosition
 
 log = logging.getLogger(__name__)
 

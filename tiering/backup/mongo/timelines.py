@@ -14,7 +14,8 @@ from tiering.backup.plan.timelines import Timeline, Timelines
 from tiering.backup.primary import find_primary
 from tiering.errors import CorruptCopy, KeyMissing
 from tiering.model.backup import Backup, LogRange, StoreName
-from tiering.stores.mongo.server.entries import OplogPosition, raw_wall_time
+from tiering.stores.mongo.server.entries import raw_wall_time
+from tiering.stores.mongo.server.position import OplogPosition
 
 
 def read_timelines(catalogue: Catalogue, source: str) -> Timelines:

@@ -17,12 +17,8 @@ from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
 from tiering.stores.activity import ignore_this_thread
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.entries import (
-    OplogPosition,
-    join_entries,
-    merge_entries,
-    raw_wall_time,
-)
+from tiering.stores.mongo.server.entries import join_entries, merge_entries, raw_wall_time
+from tiering.stores.mongo.server.position import OplogPosition
 
 PART_BYTES = 16 << 20
 _WAIT_SECONDS = 60.0

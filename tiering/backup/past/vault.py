@@ -121,7 +121,8 @@ def _extract_part(part: LogRange, merged: LogRange, data: bytes) -> bytes:
         start = lsn_number(merged.begins)
         return data[lsn_number(part.begins) - start : lsn_number(part.ends) - start]
 
-    from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries
+    from tiering.stores.mongo.server.entries import join_entries, merge_entries
+    from tiering.stores.mongo.server.position import OplogPosition
 
     begins = OplogPosition.parse(part.begins)
     ends = OplogPosition.parse(part.ends)

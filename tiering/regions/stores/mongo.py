@@ -20,7 +20,7 @@ from pymongo.errors import OperationFailure
 from tiering import errors
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import MongoServer, to_oplog_position
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 CONNECT_SECONDS = 2.0
 """The driver retries a refused connection for this long, and a failover inspects the lost region three times."""

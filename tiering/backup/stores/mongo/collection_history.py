@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from tiering.backup.stores.mongo.replayable import command_name, operations_of
 from tiering.stores.bson.edit import decode_string
 from tiering.stores.mongo.server.connection import UNSAVED_DATABASES
-from tiering.stores.mongo.server.entries import OplogPosition, parse_entry
+from tiering.stores.mongo.server.entries import parse_entry
+from tiering.stores.mongo.server.position import OplogPosition
 
 _COMMAND_FIELDS = (b"\x02create\0", b"\x02drop\0", b"\x02renameCollection\0")
 _UUID_BYTES = 16

@@ -16,7 +16,8 @@ from tiering.stores.bson.batches import RawBatch
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import iter_raw_batches
 from tiering.stores.mongo.server.connection import MongoServer, to_bson_timestamp
-from tiering.stores.mongo.server.entries import OplogPosition, entry_positions
+from tiering.stores.mongo.server.entries import entry_positions
+from tiering.stores.mongo.server.position import OplogPosition
 
 AWAIT_MS = 200
 

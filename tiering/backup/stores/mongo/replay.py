@@ -40,7 +40,8 @@ from tiering.stores.mongo.server.connection import (
     is_user_collection,
     split_namespace,
 )
-from tiering.stores.mongo.server.entries import OplogEntry, OplogPosition, nested_operations, parse_entry
+from tiering.stores.mongo.server.entries import OplogEntry, nested_operations, parse_entry
+from tiering.stores.mongo.server.position import OplogPosition
 
 _CHUNK_ENTRIES = 1000
 _CHUNK_BYTES = 16 << 20

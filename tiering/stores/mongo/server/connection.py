@@ -25,7 +25,7 @@ from pymongo.read_concern import ReadConcern
 from tiering.errors import PermanentError, StoreUnavailable
 from tiering.stores.mongo.client import LazyClient
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 ADMIN_DATABASE = "admin"
 RECOVERY_DATABASE = "tiering_recovery"

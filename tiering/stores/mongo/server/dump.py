@@ -19,7 +19,7 @@ from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.errors import DUPLICATE_KEY, map_errors
 from tiering.stores.mongo.remove import Replacement, id_filter, id_groups, ids_filter, iter_raw_batches
 from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace, to_bson_timestamp
-from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.position import OplogPosition
 
 BATCH_DOCUMENTS = 2000
 _WRITE_DOCUMENTS = 1000

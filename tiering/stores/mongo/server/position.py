@@ -1,0 +1,40 @@
+"""A position in the oplog."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+INCREMENT_MAX = 2**32 - 1
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class OplogPosition:
+    """An oplog timestamp: seconds since 1970 and a counter within the second."""
+
+    seconds: int
+    increment: int
+
+    def __str__(self) -> str:
+        return f"{self.seconds},{self.increment}"
+
+    @classmethod
+    def parse(cls, text: str) -> OplogPosition:
+        """Parse the output of `str`; ValueError for anything else."""
+        seconds, comma, increment = text.partition(",")
+        if not (comma and seconds.isdecimal() and increment.isdecimal()):
+            raise ValueError(f"not seconds,increment: {text!r}")
+        return cls(int(seconds), int(increment))
+
+    @property
+    def following(self) -> OplogPosition:
+        """The smallest position after this one."""
+        if self.increment < INCREMENT_MAX:
+            return OplogPosition(self.seconds, self.increment + 1)
+        return OplogPosition(self.seconds + 1, 0)
+
+    @property
+    def preceding(self) -> OplogPosition:
+        """The largest position before this one."""
+        if self.increment:
+            return OplogPosition(self.seconds, self.increment - 1)
+        return OplogPosition(self.seconds - 1, INCREMENT_MAX)
