@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -45,8 +43,7 @@ def check_out(commit: str, *, with_benchmarks: bool = False) -> Path:
             pytest.fail(f"needs commit {commit}: clone fully, or run `git fetch --unshallow`. Git reports: {why}")
         place.parent.mkdir(parents=True, exist_ok=True)
         unfinished = Path(tempfile.mkdtemp(dir=place.parent))
-        with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-            archive.extractall(unfinished, filter="data")
+        subprocess.run(["tar", "-xf", "-", "-C", unfinished], input=done.stdout, check=True)
         try:
             unfinished.rename(place)
         except OSError:
