@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import threading
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 import bson
+import pymongo
 import pytest
 from pydantic import SecretStr
 from pymongo import MongoClient
@@ -18,6 +20,7 @@ from tests.support.bson_torture import STORED, document, double, element, int32,
 from tests.support.seeds import choose_seed
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
+from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.settings import Settings
@@ -330,12 +333,40 @@ def test_databases_of_tests_are_isolated(fresh_two_database_settings: Settings) 
     assert (first.exists("news"), second.exists("news")) == (True, False)
 
 
-def test_wrong_password_is_denied_and_not_leaked(url: SecretStr) -> None:
+@pytest.fixture
+def wrong_password_url(url: SecretStr) -> SecretStr:
     password = url.get_secret_value().split(":")[2].split("@")[0]
-    wrong = SecretStr(url.get_secret_value().replace(password, "wrong-pass-word"))
+    return SecretStr(url.get_secret_value().replace(password, "wrong-pass-word"))
+
+
+def test_wrong_password_is_denied_and_not_leaked(wrong_password_url: SecretStr) -> None:
     with pytest.raises(errors.AccessDenied) as caught:
-        MongoDatabase(wrong, "hot MongoDB").ping()
+        MongoDatabase(wrong_password_url, "hot MongoDB").ping()
     assert "wrong-pass-word" not in str(caught.value)
+
+
+def test_wrong_password_is_named_until_the_next_heartbeat(wrong_password_url: SecretStr) -> None:
+    with closing(MongoDatabase(without_heartbeats(wrong_password_url), "hot MongoDB")) as store:
+        with pytest.raises(errors.AccessDenied):
+            store.ping()
+        with pytest.raises(errors.StoreUnavailable, match="Check the user and password"), pymongo.timeout(0.2):
+            store.ping()
+
+
+def test_client_names_a_wrong_password_until_the_next_heartbeat(wrong_password_url: SecretStr) -> None:
+    async def read_twice() -> None:
+        store = AsyncMongoDatabase(without_heartbeats(wrong_password_url), "hot MongoDB")
+        with pytest.raises(errors.AccessDenied):
+            await store.find("news", {}, seconds=60)
+        with pytest.raises(errors.StoreUnavailable, match="Check the user and password"):
+            await store.find("news", {}, seconds=0.2)
+        await store.close()
+
+    asyncio.run(read_twice())
+
+
+def without_heartbeats(url: SecretStr) -> SecretStr:
+    return SecretStr(f"{url.get_secret_value()}&heartbeatFrequencyMS=600000")
 
 
 @pytest.mark.parametrize("bad", ["mongodb://u:sec@ret@h/d", "http://u:secret@h/d", "mongodb://u:secret@h"])

@@ -203,7 +203,7 @@ class AsyncMongoDatabase:
             is_slow_query = isinstance(exc, pymongo.errors.ExecutionTimeout)
             if isinstance(problem, errors.StoreUnavailable) and not is_slow_query:
                 self.breaker.record_failure(time.monotonic())
-            if exc.timeout:
+            if exc.timeout and not mongo_errors.follows_refused_login(exc):
                 cause = f"{self.name} did not respond within {seconds:g} s"
                 raise errors.TimedOut(operation, subject, cause, _HINT) from exc
             raise problem from exc

@@ -30,13 +30,14 @@ _Family = type[errors.TieringError]
 DUPLICATE_KEY = 11000
 AUTHENTICATION_FAILED = 18
 _RETRY_HINT = "The server was busy, stopping or in an election; it will be retried."
+_LOGIN_HINT = "Check the user and password in the TIERING_*_MONGO_URL."
 _BY_CODE: dict[int, tuple[_Family, str]] = {
     13: (
         errors.AccessDenied,
         "Moves need readWrite on the database, shrink also dbAdmin, and backups the `backup` role. "
         "See docs/reference/servers.md.",
     ),
-    AUTHENTICATION_FAILED: (errors.AccessDenied, "Check the user and password in the TIERING_*_MONGO_URL."),
+    AUTHENTICATION_FAILED: (errors.AccessDenied, _LOGIN_HINT),
     26: (errors.NotFound, "The collection does not exist. Run `tiering fsck`."),
     48: (errors.AlreadyExists, "The collection's new name is taken. Run `tiering fsck`."),
     DUPLICATE_KEY: (errors.AlreadyExists, "Change the document that has the value now, or drop that index."),
@@ -91,6 +92,9 @@ def translate_error(exc: PyMongoError, operation: str, subject: str) -> errors.T
         return errors.StoreUnavailable(operation, subject, cause, STALL_HINT)
     if isinstance(exc, BulkWriteError):
         return _translate_bulk(exc, operation, subject)
+    if follows_refused_login(exc):  # transient, because this request has not tried the password
+        error = errors.store_down("MongoDB", operation, subject, "the last login failed", _LOGIN_HINT)
+        return error.with_summary(_SUMMARIES[AUTHENTICATION_FAILED])
     if isinstance(exc, ServerSelectionTimeoutError):
         detail = str(exc).split(", Timeout:")[0].split(" (configured timeouts")[0]
         return errors.store_down("MongoDB", operation, subject, detail, _CHECK_SERVER)
@@ -112,6 +116,14 @@ def translate_error(exc: PyMongoError, operation: str, subject: str) -> errors.T
 def is_login_refused(exc: Exception) -> bool:
     """Return whether the server rejected the login."""
     return isinstance(exc, OperationFailure) and exc.code == AUTHENTICATION_FAILED
+
+
+def follows_refused_login(exc: Exception) -> bool:
+    """Return whether no server was selected because it rejected an earlier login.
+
+    The driver skips such a server until its next heartbeat, and gives the reason only in its message.
+    """
+    return isinstance(exc, ServerSelectionTimeoutError) and "AuthenticationFailed" in str(exc)
 
 
 def missing_url_error(subject: str) -> errors.SettingsError:
