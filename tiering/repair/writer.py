@@ -87,12 +87,14 @@ class TableWriter:
         """Write all in one transaction, so that nothing is written if the triggers make the repair wrong."""
         create_pacer(self.stores, next(iter(self.graph.selections.values()))).wait()
         is_whole = not self._narrowed_tables
+        steps = _read_steps(components, (RowState.MISSING, RowState.CHANGED))
         try:
-            self._commit(_read_steps(components, (RowState.MISSING, RowState.CHANGED)), is_whole=is_whole)
+            self._commit(steps, is_whole=is_whole)
         except errors.RowsRefused as exc:
-            with suppress(errors.RowsRefused):  # a changed row may have taken a missing row's unique value
-                self._commit(_read_steps(components, (RowState.CHANGED, RowState.MISSING)), is_whole=is_whole)
-                return
+            if any(batch.is_update for batch in chain(*steps)):
+                with suppress(errors.RowsRefused):  # a changed row may have taken a missing row's unique value
+                    self._commit(_read_steps(components, (RowState.CHANGED, RowState.MISSING)), is_whole=is_whole)
+                    return
             if self.needs_untier(exc.cause):
                 return  # the batches find out for which rows
             cause = (
