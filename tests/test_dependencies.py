@@ -39,3 +39,9 @@ def test_every_declared_package_is_pinned():
     declared = names_of(PROJECT["dependencies"] + [line for lines in EXTRAS.values() for line in lines])
     pinned = names_of(line for line in (ROOT / "constraints.txt").read_text().splitlines() if line[0] != "#")
     assert not declared - pinned, "Run `make lock`."
+
+
+def test_the_client_moves_data_with_the_same_versions():
+    client = tomllib.loads((ROOT / "infra/client/pyproject.toml").read_text())["project"]
+    lifecycle = set(client["optional-dependencies"]["lifecycle"])
+    assert lifecycle - set(PROJECT["dependencies"]) == {"tiering-client[cold]"}
