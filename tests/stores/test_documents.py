@@ -358,7 +358,7 @@ def test_client_names_a_wrong_password_until_the_next_heartbeat(wrong_password_u
         store = AsyncMongoDatabase(without_heartbeats(wrong_password_url), "hot MongoDB")
         with pytest.raises(errors.AccessDenied):
             await store.find("news", {}, seconds=60)
-        with pytest.raises(errors.StoreUnavailable, match="Check the user and password"):
+        with pytest.raises(errors.TimedOut, match="Check the user and password"):
             await store.find("news", {}, seconds=0.2)
         await store.close()
 

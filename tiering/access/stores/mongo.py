@@ -203,7 +203,9 @@ class AsyncMongoDatabase:
             is_slow_query = isinstance(exc, pymongo.errors.ExecutionTimeout)
             if isinstance(problem, errors.StoreUnavailable) and not is_slow_query:
                 self.breaker.record_failure(time.monotonic())
-            if exc.timeout and not mongo_errors.follows_refused_login(exc):
+            if mongo_errors.follows_refused_login(exc):  # callers treat any other StoreUnavailable as an outage
+                raise errors.TimedOut(operation, subject, problem.cause, problem.hint) from exc
+            if exc.timeout:
                 cause = f"{self.name} did not respond within {seconds:g} s"
                 raise errors.TimedOut(operation, subject, cause, _HINT) from exc
             raise problem from exc
