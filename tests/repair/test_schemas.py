@@ -38,7 +38,7 @@ SCRIPTS = {
     **dict.fromkeys(("updated", "restarted", "overrun", "taken", "parents", "intact", "differs"), PLAIN),
     **dict.fromkeys(("balance", "dropped"), ACCOUNTS + trigger(*COUNTER) + DEFAULTS + ROWS),
     "large": ACCOUNTS + DEFAULTS + "INSERT INTO accounts (name) SELECT generate_series(1, 1500)",
-    **dict.fromkeys(("resumed", "amounts", "refused", "evened"), ACCOUNTS + trigger(*COUNTER) + ROWS),
+    **dict.fromkeys(("resumed", "amounts", "refused", "evened", "once"), ACCOUNTS + trigger(*COUNTER) + ROWS),
     "many": ACCOUNTS + trigger(*COUNTER) + ROWS + "INSERT INTO accounts (name) SELECT generate_series(1, 1100)",
     "cleared": PLAIN.replace("CASCADE, amount", "SET NULL, amount"),
     "keyless": PLAIN + "CREATE TABLE tags (id int REFERENCES accounts ON DELETE CASCADE); INSERT INTO tags VALUES (1)",
@@ -139,6 +139,16 @@ def test_a_balance_that_an_interrupted_repair_has_restored_is_not_doubled(apps, 
 def test_a_refused_row_keeps_all_away_if_a_trigger_fires(apps):
     apps["refused"].own("DELETE FROM accounts; ALTER TABLE entries ADD CONSTRAINT large CHECK (amount > 5)")
     assert '"large"' in apps["refused"].refuse("accounts", "--fire", "counter").err
+
+
+def test_a_refused_transaction_of_updates_runs_once(apps):
+    app = apps["once"]
+    app.own(  # a sequence also counts the statements that are rolled back
+        """UPDATE entries SET amount = 0; CREATE SEQUENCE tries;
+           ALTER TABLE entries ADD CONSTRAINT never CHECK (nextval('tries') < 0) NOT VALID"""
+    )
+    assert "never" in app.refuse("entries", "--replace", "--column", "amount", "--fire", "counter").err
+    assert app.own("SELECT last_value, is_called FROM tries") == [(1, True)]
 
 
 def test_replaced_amounts_do_not_leave_the_balance_behind(apps):

@@ -87,11 +87,10 @@ class TableWriter:
         """Write all in one transaction, so that nothing is written if the triggers make the repair wrong."""
         create_pacer(self.stores, next(iter(self.graph.selections.values()))).wait()
         is_whole = not self._narrowed_tables
-        steps = _read_steps(components, (RowState.MISSING, RowState.CHANGED))
         try:
-            self._commit(steps, is_whole=is_whole)
+            self._commit(_read_steps(components, (RowState.MISSING, RowState.CHANGED)), is_whole=is_whole)
         except errors.RowsRefused as exc:
-            if any(batch.is_update for batch in chain(*steps)):
+            if any(map(_has_inserts_and_updates, components)):
                 with suppress(errors.RowsRefused):  # a changed row may have taken a missing row's unique value
                     self._commit(_read_steps(components, (RowState.CHANGED, RowState.MISSING)), is_whole=is_whole)
                     return
@@ -213,6 +212,11 @@ class TableWriter:
             if rows := [row for row in batch.rows if row.number not in taken_numbers]:
                 remaining_batches.append(RowBatch(shape, rows))
         return remaining_batches
+
+
+def _has_inserts_and_updates(component: Sequence[RowSelection]) -> bool:
+    states = {state for selection in component for state in selection.chosen_states if selection.has_rows(state)}
+    return states >= {RowState.MISSING, RowState.CHANGED}
 
 
 def _read_steps(components: Sequence[Sequence[RowSelection]], states: Sequence[RowState]) -> list[list[RowBatch]]:
