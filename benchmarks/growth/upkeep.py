@@ -42,7 +42,7 @@ def measure_sweep(ground: BenchmarkContext, count: int) -> float:
         load_file(stores, write_history(ground.directory / f"{name}.csv", 1, OLD), DATASET)
         for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
             carry_out(stores, begin(stores, dataset, transition))
-        locations = lengthen(stores, count, random.Random(ground.seed), snapshots=0)
+        locations = lengthen(stores, count, random.Random(ground.seed), snapshots=0, size_bytes=1)
         with ThreadPoolExecutor(4) as pool:
             keys = [*map(stores.key, locations), f"lake/{DATASET}/left-over.parquet"]
             list(pool.map(lambda key: client.put_object(Bucket=settings.lake_bucket, Key=key, Body=b"x"), keys))
