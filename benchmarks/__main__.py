@@ -1,7 +1,7 @@
 """`python -m benchmarks [--full] [--only NAME …] [--fresh]`: benchmark this system beside its peers on one machine.
 
 Writes build/bench.json and prints a table. Exits with 1 when a group failed, and with 3 for a regression:
-a row is slower than in the last release (`latest.*`), or misses a target that is not one of the AIMS.
+a row is slower than in the last release (`latest.*`), or misses a target that is not an aim (`Row.is_aim`).
 Every comparison alternates ours, peer, ours, peer …; the ratio is the median of the pairs' ratios.
 """
 
@@ -53,7 +53,7 @@ from benchmarks.moves import (
     wide,
 )
 from benchmarks.released import client, compare
-from benchmarks.rows import AIMS, Group, Row
+from benchmarks.rows import Group, Row
 from tests.runner.groups import (
     CPU_SECONDS_MAX,
     FULL,
@@ -149,9 +149,9 @@ def rows_of(group: Group, result: Result) -> list[Row]:
 def conclude(results: list[Result], rows: list[Row], size: str) -> int:
     """Print what failed, was missed or has no verdict; return the exit code."""
     failed = [f"{result.name} ({result.problem})" for result in results if result.problem]
-    unmet = [row.name for row in rows if row.ours is not None and not row.ok]
-    aims = [name for name in unmet if name in AIMS]
-    missed = [name for name in unmet if name not in AIMS]
+    unmet = [row for row in rows if row.ours is not None and not row.ok]
+    aims = [row.name for row in unmet if row.is_aim]
+    missed = [row.name for row in unmet if not row.is_aim]
     absent = [row.name for row in rows if row.ours is None]
     met = sum(row.bar is not None and row.ok for row in rows)
     withheld = sum(row.full_bar is not None for row in rows)
@@ -189,7 +189,7 @@ def verdict_of(row: Row) -> str:
     """Return a row's entry in the column `ok`."""
     if row.ok:
         return "" if row.bar is None else "yes"
-    return "not yet" if row.name in AIMS and row.ours is not None else "[bold red]NO[/]"
+    return "not yet" if row.is_aim and row.ours is not None else "[bold red]NO[/]"
 
 
 def show(rows: list[Row], size: str) -> None:

@@ -32,7 +32,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     told = "passed" if report.passed else f"FAILED: {', '.join(failure_codes(report))}"
     note = f"{told}; RTO {first:.0f} s of 900 s with 60 s of detection in it; then a random and the oldest point"
     row = at_most("backup.drill_tier1_seconds", "s", took, SECONDS_MAX, note, None, "promised RTO 900 s")
-    yield row if report.passed else replace(row, ok=False)
+    yield row if report.passed else replace(row, ok=False, is_within_spread=False)
     note = "from the incident, without its detection, until every component of tier 1 has answered rightly"
     row = at_most(
         "backup.first_answer_seconds", "s", first - kit.objectives.detection.total_seconds(), None, note, None, ""

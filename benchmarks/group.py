@@ -12,7 +12,6 @@ from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.ground import BenchmarkContext
-from benchmarks.rows import AIMS
 from tiering.embedded import Stack
 
 
@@ -44,7 +43,7 @@ def main() -> None:
                 row = measured if arguments.full or measured.name not in group.full_only else measured.without_verdict()
                 verdict = "" if row.bar is None else " ok"
                 if not row.ok:
-                    verdict = " (an aim, not reached yet)" if row.name in AIMS else " MISSED"
+                    verdict = " (an aim, not reached yet)" if row.is_aim else " MISSED"
                 ratio = "" if row.ratio is None else f", ratio {row.ratio:.3g}"
                 say(f"  {row.name}: {row.ours:,.4g} {row.unit}{ratio}{verdict}")
                 found.append(asdict(row))
