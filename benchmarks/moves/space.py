@@ -95,8 +95,9 @@ def move_within_budget(context: BenchmarkContext) -> Iterator[Row]:
 
 _EVENTS = _estimate_names("events")
 _REPORTS = _estimate_names("reports")
+_BUDGET = ("space_budget_growth_mb", "space_shrunk_mb")
 GROUPS = (
     Group(_EVENTS, lambda context: compare_estimates("events", context), full_only=_EVENTS),
     Group(_REPORTS, lambda context: compare_estimates("reports", context), full_only=_REPORTS),
-    Group(("space_budget_growth_mb", "space_shrunk_mb"), move_within_budget, full_only=("space_shrunk_mb",)),
+    Group(_BUDGET, move_within_budget, full_only=_BUDGET),
 )
