@@ -165,7 +165,8 @@ def _filter_condition(engine: duck.Connection, rows: str, column: Column, equali
         accepted_texts = [text for batch in batches for text in equality.sift(batch[0].to_pylist())]
         table = f"accepted {column.field_id}"
         engine.register(table, pa.table({"text": pa.array(accepted_texts, pa.string())}))
-        tests.append(f"{_text_expression(column)} IN (FROM {quote_identifier(table)})")
+        # A bare IN would keep the lake's rows in memory; see `value_counts.count_statement`.
+        tests.append(f"({_text_expression(column)} IN (FROM {quote_identifier(table)})) IS TRUE")
     elif equality.texts:
         tests.append(f"{quote_identifier(column.name)} IN ({', '.join(map(quote_literal, equality.texts))})")
     return f"({' OR '.join(tests) or 'false'})"

@@ -43,13 +43,19 @@ def count_values(
         row_filter=row_filter,
     )
     kind = columns[name].kind
-    value = quote_identifier(name)
-    typed_text = f"'\\x' || lower(hex({value}))" if kind is Kind.BYTES else f"{value}::VARCHAR"
-    rows = f"SELECT coalesce({typed_text}, {exact_member(name)}), {value} IS NULL FROM {quote_identifier(dataset.name)}"
-    condition = "IS NOT NULL" if texts is None else "IN (SELECT unnest($1::VARCHAR[]))"
-    select = f"SELECT *, count(*) FROM ({rows}) AS stored (text, is_exact) WHERE text {condition} GROUP BY 1, 2"
+    select = count_statement(dataset.name, name, kind, is_filtered=texts is not None)
     parameters = [] if texts is None else [list(texts)]
     with open_stored_view(stores, scan, memory_limit=MEMORY_LIMIT, may_use_replica=False) as engine:
         for batch in stream_result(engine, select, parameters, ("VARCHAR", "BOOLEAN", "BIGINT")):
             counts = zip(*(column.to_pylist() for column in batch.columns), strict=True)
             yield [StoredValue(text, Kind.EXACT_TEXT if is_exact else kind, n) for text, is_exact, n in counts]
+
+
+def count_statement(view: str, name: str, kind: Kind, *, is_filtered: bool) -> str:
+    """Return the SELECT that counts a column's values. If it `is_filtered`, its parameter lists their texts."""
+    value = quote_identifier(name)
+    typed_text = f"'\\x' || lower(hex({value}))" if kind is Kind.BYTES else f"{value}::VARCHAR"
+    rows = f"SELECT coalesce({typed_text}, {exact_member(name)}), {value} IS NULL FROM {quote_identifier(view)}"
+    # A bare IN becomes a semi join, for which DuckDB would keep the lake in memory: it estimates no rows for its files.
+    condition = "(text IN (SELECT unnest($1::VARCHAR[]))) IS TRUE" if is_filtered else "text IS NOT NULL"
+    return f"SELECT *, count(*) FROM ({rows}) AS stored (text, is_exact) WHERE {condition} GROUP BY 1, 2"

@@ -54,7 +54,7 @@ def select_rows(
     with open_stored_view(stores, scan, memory_limit=MEMORY, threads=THREADS, may_use_replica=False) as engine:
         if among[1]:
             engine.register("among", pa.table({"wanted": among[1]}))
-            conditions.append(f"{among[0]} IN (FROM among)")
+            conditions.append(f"({among[0]} IN (FROM among)) IS TRUE")  # a bare IN would keep the lake's rows in memory
         select = (
             f"SELECT {select_list} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(conditions)} {clauses}"
         )
