@@ -40,6 +40,8 @@ AIMS = frozenset(
 TIME_UNITS = frozenset({"min", "s", "ms", "CPU ms", "cores"})
 MACHINE_SPREAD = 3
 """Machines differ by this factor in speed, so a smaller miss of an absolute time shows no regression."""
+OWNER_WAITS = ("existing.", "regions.")
+"""Prefixes of the rows that time blocked writes, outages and lag. Their targets hold on every machine."""
 
 
 @dataclass(frozen=True)
@@ -122,7 +124,8 @@ def at_most(name: str, unit: str, ours: float, bar: float | None, note: str, pee
     """A value that must stay under an absolute target; a peer's is shown beside it."""
     ratio = ours / peer if peer else None
     ok = bar is None or ours <= bar
-    is_within_spread = unit in TIME_UNITS and bar is not None and bar < ours <= MACHINE_SPREAD * bar
+    depends_on_machine = unit in TIME_UNITS and not name.startswith(OWNER_WAITS)
+    is_within_spread = depends_on_machine and bar is not None and bar < ours <= MACHINE_SPREAD * bar
     return Row(name, unit, ours, peer, peer_name, ratio, bar, ok, note, is_within_spread=is_within_spread)
 
 

@@ -152,11 +152,19 @@ def test_bench_fails_for_a_regression_and_only_prints_an_aim(capsys):
     assert not [name for group in GROUPS for name in group.full_only if name.startswith("latest.")]
 
 
-@pytest.mark.parametrize(("unit", "value", "code"), [("s", 2.9, 0), ("s", 3.1, 3), ("MB", 1.1, 3)])
-def test_bench_does_not_call_a_slow_machine_a_regression(unit, value, code):
+@pytest.mark.parametrize(
+    ("name", "unit", "value", "code"),
+    [
+        ("flow.plan", "s", 2.9, 0),
+        ("flow.plan", "s", 3.1, 3),
+        ("flow.resident_mb", "MB", 1.1, 3),
+        ("existing.writer_wait_ms", "ms", 1.1, 3),
+    ],
+)
+def test_bench_does_not_call_a_slow_machine_a_regression(name, unit, value, code):
     from benchmarks.__main__ import conclude
     from benchmarks.rows import at_most
 
-    row = at_most("flow.plan", unit, value, 1.0, "", None, "")
+    row = at_most(name, unit, value, 1.0, "", None, "")
     assert not row.ok
     assert conclude([], [row], "small") == code
