@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.lifecycle.plan.planning import BARS, apply, plan_one
@@ -266,17 +266,37 @@ def test_interrupted_plan_converges_to_the_same_state(
     assert rest(apply(replace(plan, moves=plan.moves[:done]), homes)) == rest(homes)
 
 
+HELD_AFTER_EXPIRY = residence("2016-07-05", Tier.EXPIRED, location="", late_count=1, hold="case 12")
+"""It expired under a shorter retention. The current one ends five days after NOW."""
+
+
+def test_held_late_rows_of_an_expired_unit_wait_once_its_extended_retention_ends() -> None:
+    next_week = NOW + timedelta(days=7)
+    assert plan_one(HELD_AFTER_EXPIRY).transition is Transition.MERGE
+    assert [reason.code for reason in plan_one(HELD_AFTER_EXPIRY, next_week, next_week).reasons] == ["held", "expired"]
+    assert plan_one(replace(HELD_AFTER_EXPIRY, hold=""), next_week, next_week).transition is Transition.EXPIRE
+
+
 @pytest.mark.slow
 @given(ledgers(), recent_instants, later)
-def test_planning_later_never_retracts_a_move(
+@example((BARS, [HELD_AFTER_EXPIRY]), NOW, timedelta(days=7))
+def test_planning_later_retracts_a_move_only_for_a_held_expiry(
     ledger: tuple[Dataset, list[Residence]], now: datetime, more: timedelta
 ) -> None:
     of, homes = ledger
     order = [Transition.HOT_TO_WARM, Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD, Transition.EXPIRE]
     first = {move.unit.name: move.transition for move in plan_moves(of, homes, now, now).moves}
     then = {move.unit.name: move.transition for move in plan_moves(of, homes, now + more, now + more).moves}
-    assert first.keys() <= then.keys()
-    assert all(order.index(then[name]) >= order.index(step) for name, step in first.items())
+    by_name = {home.unit.name: home for home in homes}
+    for name, step in first.items():
+        if name in then:
+            assert order.index(then[name]) >= order.index(step)
+        else:
+            # The late rows of an expired unit have reached their retention, and only the hold keeps them.
+            assert by_name[name].tier is Tier.EXPIRED
+            released = plan_moves(of, [replace(by_name[name], hold="")], now + more, now + more)
+            assert by_name[name].hold
+            assert [move.transition for move in released.moves] == [Transition.EXPIRE]
 
 
 @pytest.mark.slow
