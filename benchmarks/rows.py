@@ -35,7 +35,7 @@ AIMS = frozenset(
         "released.small_query_cpu_s",
     }
 )
-"""The rows whose targets no release has reached on every machine. Missing one is printed, and fails nothing."""
+"""The rows whose targets no release has reached on every machine. A miss within MACHINE_SPREAD is only printed."""
 
 TIME_UNITS = frozenset({"min", "s", "ms", "CPU ms", "cores"})
 MACHINE_SPREAD = 3
@@ -49,7 +49,8 @@ class Row:
     """One line. A row without a target (`bar`) is for information and `ok`; `note` says how it was measured.
 
     `ours` is None if it was not measured. `full_bar` is a target that was not evaluated, as it needs full size.
-    `is_within_spread` says that a slow machine can explain a missed target.
+    `is_within_spread` says that the value is within MACHINE_SPREAD of its target, and `is_machine_time` that the
+    target is an absolute time, which a slow machine can miss.
     """
 
     name: str
@@ -63,11 +64,12 @@ class Row:
     note: str = ""
     full_bar: float | None = None
     is_within_spread: bool = False
+    is_machine_time: bool = False
 
     @property
     def is_aim(self) -> bool:
         """Whether a missed target is only printed."""
-        return self.name in AIMS or self.is_within_spread
+        return self.is_within_spread and (self.name in AIMS or self.is_machine_time)
 
     def without_verdict(self) -> Row:
         """The row for information only, measured at a size for which its target says nothing."""
@@ -124,9 +126,8 @@ def at_most(name: str, unit: str, ours: float, bar: float | None, note: str, pee
     """A value that must stay under an absolute target; a peer's is shown beside it."""
     ratio = ours / peer if peer else None
     ok = bar is None or ours <= bar
-    depends_on_machine = unit in TIME_UNITS and not name.startswith(OWNER_WAITS)
-    is_within_spread = depends_on_machine and bar is not None and bar < ours <= MACHINE_SPREAD * bar
-    return Row(name, unit, ours, peer, peer_name, ratio, bar, ok, note, is_within_spread=is_within_spread)
+    row = Row(name, unit, ours, peer, peer_name, ratio, bar, ok, note, is_within_spread=_is_within_spread(ours, bar))
+    return replace(row, is_machine_time=unit in TIME_UNITS and not name.startswith(OWNER_WAITS))
 
 
 def flat(name: str, small: list[float], big: list[float], bar: float, note: str) -> Row:
@@ -148,4 +149,8 @@ def _row(
 ) -> Row:
     ours = median(p[0] for p in pairs)
     peer = median(p[1] for p in pairs)
-    return Row(name, unit, ours, peer, peer_name, ratio, bar, ok, note)
+    return Row(name, unit, ours, peer, peer_name, ratio, bar, ok, note, is_within_spread=_is_within_spread(ratio, bar))
+
+
+def _is_within_spread(value: float, bar: float | None) -> bool:
+    return bar is not None and bar / MACHINE_SPREAD <= value <= bar * MACHINE_SPREAD

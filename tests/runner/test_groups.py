@@ -141,13 +141,16 @@ def test_each_benchmark_is_in_the_module_where_its_process_looks_for_it():
 
 def test_bench_fails_for_a_regression_and_only_prints_an_aim(capsys):
     from benchmarks.__main__ import GROUPS, conclude
-    from benchmarks.rows import AIMS, lower
+    from benchmarks.rows import AIMS, higher, lower
 
     aim = lower("backup.full_whole_process", "s", [(1.3, 1.0)], "a peer", 1.0, "")
     regression = lower("latest.backup_cpu_s", "s", [(1.3, 1.0)], "a release", 1.05, "")
     assert conclude([], [aim], "full") == 0
     assert "aims not reached yet: backup.full_whole_process" in "".join(capsys.readouterr())
     assert conclude([], [aim, regression], "full") == 3
+    assert conclude([], [lower(aim.name, "s", [(3.1, 1.0)], "a peer", 1.0, "")], "full") == 3
+    assert conclude([], [higher("export_rows_per_s", "rows/s", [(0.4, 1.0)], "a peer", 1.0, "")], "full") == 0
+    assert conclude([], [higher("export_rows_per_s", "rows/s", [(0.3, 1.0)], "a peer", 1.0, "")], "full") == 3
     assert not AIMS - {name for group in GROUPS for name in group.names}
     assert not [name for group in GROUPS for name in group.full_only if name.startswith("latest.")]
 
@@ -157,6 +160,8 @@ def test_bench_fails_for_a_regression_and_only_prints_an_aim(capsys):
     [
         ("flow.plan", "s", 2.9, 0),
         ("flow.plan", "s", 3.1, 3),
+        ("flow.idle_stack_mb", "MB", 2.9, 0),
+        ("flow.idle_stack_mb", "MB", 3.1, 3),
         ("flow.resident_mb", "MB", 1.1, 3),
         ("existing.writer_wait_ms", "ms", 1.1, 3),
     ],
