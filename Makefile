@@ -176,7 +176,7 @@ matrix: $(TEST_STAMP) ## test against every server version installed here; write
 lowest: $(TEST_STAMP) ## test moves, backups, the client and the CLI with the oldest allowed dependencies
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" NUMBA_CACHE_DIR="$$PWD/build/lowest/numba"
 	$(PY) -m uv venv --quiet --clear --python $(PY) build/lowest
-	$(PY) -m uv pip install --quiet --python build/lowest --resolution lowest-direct -e '.[embedded]' 'pytest>=9' 'hypothesis>=6.100'
+	$(PY) -m uv pip install --quiet --python build/lowest --resolution lowest-direct -e '.[embedded]' 'pytest>=9' 'hypothesis>=6.140'
 	build/lowest/bin/tiering servers install >/dev/null
 	build/lowest/bin/tiering load --help >/dev/null
 	build/lowest/bin/python -m tests.matrix --only "PostgreSQL 18" "Redis 8"

@@ -26,12 +26,17 @@ def choose_seed() -> int:
 def load_hypothesis_profile() -> None:
     """Make Hypothesis generate the same examples in every run, unless SEED=random; it prints a failing one itself."""
     from hypothesis import HealthCheck, settings
+    from hypothesis.internal.conjecture import providers
 
     # No deadline: on a busy machine, how long an example took says nothing about the property.
     patient = settings(settings.get_profile("default"), deadline=None, suppress_health_check=[HealthCheck.too_slow])
     settings.register_profile("fresh", patient, print_blob=True)
     settings.register_profile("fixed", patient, derandomize=True, database=None)
     settings.load_profile("fresh" if _wanted() == FRESH else "fixed")
+    if _wanted() != FRESH:
+        # Hypothesis also draws the literals of every module imported so far, and has no setting against it. The
+        # examples would depend on which tests a worker ran before.
+        providers.is_local_module_file = lambda _path: False
 
 
 def _wanted() -> str:
