@@ -183,6 +183,7 @@ class SortedRows:
             blocks = list(split_by_size(sizes, self._block_bytes))
             for rows, key in zip(blocks, self._row_keys(table, [rows.start for rows in blocks]), strict=True):
                 run.append(table[rows], key, int(sizes[rows].sum()))
+            del table  # or a merge holds this slice while it sorts the next
 
     def slices(self, rows: int) -> Iterator[pa.Table]:
         """Yield all rows in order, in tables of about a run or, on the fast path, `rows` rows. Call once, last."""
