@@ -25,6 +25,7 @@ HOSTILE = (
     "    code",
     "a | b",
     "_it_ *is* **bold** ~~gone~~ `code`",
+    "__init__ ___all___ a__ __b__c__",
     "&lt;b&gt;",
     "\\[x\\](y)",
     "line\n# head",
@@ -72,7 +73,7 @@ def test_no_character_acts_on_a_terminal(text: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "text", ["market_bars/2026-09-08", "苹果公司 übernimmt", "می‌خواهم", "👩‍💻", "3.5 % of 1,200", "a/b-c (d)"]
+    "text", ["market_bars/2026-09-08", "苹果公司 übernimmt", "می‌خواهم", "👩‍💻", "3.5 % of 1,200", "a/b-c (d__e)"]
 )
 def test_ordinary_text_stays_as_it_is(text: str) -> None:
     assert (one_line(text), markdown(text)) == (text, text)

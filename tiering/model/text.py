@@ -26,7 +26,9 @@ _JOINERS = "\u200c\u200d"
 
 # Markdown's markup characters, and what its renderers turn into links automatically.
 _MARKUP = re.compile(
-    r"[\\`*\[\]<&|~$]|(?<!\w)_|_(?!\w)|(?<=[a-zA-Z]):(?=//)|(?<=www)\.|@|^\s*[#+=>-]|^\s*\d+(?=[.)](?:\s|$))", re.I
+    r"[\\`*\[\]<&|~$]|(?<=[a-zA-Z]):(?=//)|(?<=www)\.|@|^\s*[#+=>-]|^\s*\d+(?=[.)](?:\s|$))"
+    r"|(?<!\w)_+|(?<!_)_+(?!\w)",  # underscores have no effect inside a word
+    re.I,
 )
 
 
@@ -132,4 +134,6 @@ def _escape_character(character: str) -> str:
 
 def _escape_markup(match: re.Match[str]) -> str:
     mark = match[0]
+    if mark.startswith("_"):
+        return "\\_" * len(mark)
     return f"{mark}\\" if mark[-1].isdigit() else f"{mark[:-1]}\\{mark[-1]}"
