@@ -7,7 +7,7 @@ import re
 import unicodedata
 
 import pytest
-from hypothesis import given, seed, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
@@ -54,7 +54,6 @@ def test_hostile_text_is_shown_as_it_is(text: str) -> None:
 
 
 @pytest.mark.slow
-@seed(20261221)
 @settings(max_examples=500, deadline=None)
 @given(MARKS | st.text(max_size=20))
 def test_any_text_is_shown_as_it_is(text: str) -> None:
@@ -62,7 +61,6 @@ def test_any_text_is_shown_as_it_is(text: str) -> None:
 
 
 @pytest.mark.slow
-@seed(20261221)
 @settings(max_examples=300, deadline=None)
 @given(st.text(max_size=20))
 def test_no_character_acts_on_a_terminal(text: str) -> None:

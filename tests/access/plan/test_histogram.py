@@ -2,13 +2,12 @@
 
 import random
 
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tiering.access.plan.histogram import bucket_of, count_slower, quantile
 
 
-@seed(20261221)
 @given(st.lists(st.floats(1e-5, 1e4), min_size=1, max_size=200), st.sampled_from([0.5, 0.95, 0.99]))
 def test_percentile_is_accurate_to_five_percent(times, share):
     counts = {}

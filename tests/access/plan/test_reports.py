@@ -1,6 +1,6 @@
 """Client reports are aggregated, and malformed entries are ignored."""
 
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tiering.access.plan.histogram import bucket_of
@@ -15,7 +15,6 @@ JSON = st.recursive(
 COUNTS = st.dictionaries(st.sampled_from(["hit", "cache", "database", "warm"]), st.integers(0, 10**9), max_size=3)
 
 
-@seed(20261221)
 @given(
     COUNTS, COUNTS, st.dictionaries(st.text(max_size=5), st.dictionaries(st.integers(-145, 145), st.integers(0, 99)))
 )
@@ -24,7 +23,6 @@ def test_report_round_trips(reads, failed, times):
     assert parse_report(report.text()) == report
 
 
-@seed(20261221)
 @given(st.text() | st.fixed_dictionaries({"reads": JSON, "errors": JSON, "times": JSON}).map(str), JSON)
 def test_malformed_report_parses_to_none(text, value):
     import json

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tiering import errors
@@ -16,7 +16,6 @@ CONTEXTS = st.text("az09@:/._-", max_size=20)
 
 
 @pytest.mark.slow
-@seed(20)
 @given(LABELS, LABELS, CONTEXTS)
 def test_operator_name_is_parsed(place, name, context):
     inside = parse_operator(f"cnpg:{place}/{name}{'@' * bool(context)}{context}")
