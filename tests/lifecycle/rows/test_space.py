@@ -80,6 +80,19 @@ def test_a_backlog_waits_for_the_sweep_and_its_space_is_returned(open_shop):
 
 
 @pytest.mark.slow
+def test_a_budget_holds_after_the_sweep_for_units_that_are_too_large_to_count(open_shop):
+    shop = open_shop(EVENTS)
+    shop.both("""
+        ALTER TABLE events SET (autovacuum_enabled = off); DELETE FROM events WHERE id > 0;
+        INSERT INTO events SELECT n, n, timestamptz '2025-01-01Z' + n * interval '1 min'
+        FROM generate_series(1, 129000) n; ANALYZE events""")
+    limit(shop, "disk_budget: 5MB")
+    for days in (0, 2):
+        assert 2.5e6 < run(shop, days).json["space"]["events"]["trash_bytes"] <= 5e6
+        shop.ok("sweep", "--at", NOW + timedelta(days + 2))
+
+
+@pytest.mark.slow
 def test_a_budget_holds_for_planned_moves_saved_plans_and_other_runs(open_shop):
     shop = open_shop(FAMILY + EVENTS, months=2)
     shop.both(BACKLOG)

@@ -195,8 +195,9 @@ class _TableSpace(DatasetSpace):
             row_count = table_space.read_row_estimate(connection, self.dataset.table)
             late_table = partitions.late_partition(connection, self.dataset)
         if moved_count >= VACUUM_SHARE_MIN * row_count:
+            time_column = "" if self.dataset.parent else self.dataset.time_column  # a child has its parent's time
             # Truncating empty pages takes an ACCESS EXCLUSIVE lock, which would block the owner's queries.
-            table_rewrite.vacuum_table(self.stores.hot, self.dataset.table, truncates=False)
+            table_rewrite.vacuum_table(self.stores.hot, self.dataset.table, truncates=False, time_column=time_column)
         if self.dataset.parent:
             table_rewrite.vacuum_table(self.stores.hot, late_table, truncates=True)
 

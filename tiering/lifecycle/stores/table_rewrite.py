@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 
+from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
@@ -49,12 +50,16 @@ _WAITING_NOTICE = "transactions to finish"
 _IRREGULAR_VARIABLES = {"dbname": "PGDATABASE", "connect_timeout": "PGCONNECT_TIMEOUT", "application_name": "PGAPPNAME"}
 
 
-def vacuum_table(database: Postgres, table: str, *, truncates: bool) -> None:
+def vacuum_table(database: Postgres, table: str, *, truncates: bool, time_column: str = "") -> None:
     """Vacuum a table at autovacuum's pace, unless it is locked. Blocks DDL and, with `truncates`, queries too."""
     with closing(database.connect("vacuum")) as connection, map_errors("vacuum", table):
         connection.autocommit = True
         execute(connection, "SET vacuum_cost_delay = 2; SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
         execute_format(connection, f"VACUUM (SKIP_LOCKED, TRUNCATE {truncates}) {{}}", table)
+        if time_column:
+            # VACUUM lowers the row count, but the histogram still has the times that left. Every remaining unit would
+            # be estimated too small, and the disk budget would admit too many.
+            execute_format(connection, "ANALYZE (SKIP_LOCKED) {} ({})", table, sql.Identifier(time_column))
 
 
 def require_rewritable(connection: Connection, table: str) -> None:
