@@ -26,7 +26,7 @@ x-redis: &redis
   logging: *logging
 
 x-app: &app
-  image: tiering:${TIERING_VERSION:-0.6.0}
+  image: tiering:${TIERING_VERSION:-0.7.0}
   profiles: [app]
   network_mode: host # reaches the stores at the same addresses as programs on the host
   read_only: true
