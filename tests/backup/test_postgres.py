@@ -125,8 +125,6 @@ def test_mount_point_is_restored_into_while_it_is_empty(history: History) -> Non
         try:
             restored = world.restore(RecoveryTarget(TargetKind.TIME, target), volume)
             assert len(restored.moment.links) == 2
-            with pytest.raises(errors.HeldError, match="mount point"):
-                world.backups.recover(target, str(volume), is_approved=True)
             assert world.rows_in(restored) == set(range(46))
         finally:
             subprocess.run(["umount", volume], check=True)

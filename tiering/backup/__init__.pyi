@@ -9,13 +9,15 @@ from .directories import move_aside as move_aside
 from .files.backups import INSTALLATION_FILES as INSTALLATION_FILES
 from .files.backups import INSTALLATION_PREFIX as INSTALLATION_PREFIX
 from .files.backups import snapshot_path_of as snapshot_path_of
-from .files.backups import without_variables as without_variables
 from .files.restore import read_files as read_files
+from .files.saved_settings import without_variables as without_variables
 from .interface import LATEST as LATEST
 from .interface import RestoredStore as RestoredStore
 from .interface import RestoreRequest as RestoreRequest
+from .interface import RestoreResult as RestoreResult
 from .interface import StoreBackups as StoreBackups
 from .lake.backups import IN_PLACE as IN_PLACE
+from .lake.backups import LakeBackups as LakeBackups
 from .lake.backups import buckets_of as buckets_of
 from .lake.inventory import LAKE as LAKE
 from .lake.inventory import InventoryVersion as InventoryVersion

@@ -7,11 +7,12 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from errno import EACCES, EPERM, EROFS
 from itertools import count
 from pathlib import Path
 
 from tiering.backup.interface import with_outcome
-from tiering.errors import HeldError, PermanentError, TieringError
+from tiering.errors import AccessDenied, HeldError, PermanentError, TieringError
 from tiering.model.text import TimeStyle, format_time
 from tiering.stores.temporary import temporary_directory
 
@@ -26,7 +27,9 @@ def require_replaceable(directory: Path) -> None:
         hint = "Recover into a new directory, which may be inside it."
         raise HeldError("recover", str(directory), "it is a mount point, which cannot be moved aside", hint)
     if not os.access(directory.absolute().parent, os.W_OK):
-        raise HeldError("recover", str(directory), "its parent is read-only, so it cannot be moved aside", _HINT)
+        raise HeldError(
+            "recover", str(directory), "its parent is read-only", "Choose a place that this user may write."
+        )
 
 
 @contextmanager
@@ -35,10 +38,31 @@ def stage_beside(directory: Path) -> Iterator[Path]:
     require_replaceable(directory)
     # A sibling is on the same file system, so the swap needs only renames.
     with temporary_directory(".tiering-recovered-", directory.absolute().parent) as staged:
-        try:
-            yield Path(staged)
-        except TieringError as exc:
-            raise with_outcome(exc, f"nothing was changed in {directory}") from exc
+        yield Path(staged)
+
+
+@contextmanager
+def reporting_unchanged(destination: str) -> Iterator[None]:
+    """Add to the errors of a block that it has not touched the destination."""
+    try:
+        yield
+    except TieringError as exc:
+        raise with_outcome(exc, f"nothing was changed in {destination}") from exc
+
+
+@contextmanager
+def raising_access_denied(destination: str) -> Iterator[None]:
+    """Raise AccessDenied if this user may not read or write a destination, or the directory around it."""
+    try:
+        yield
+    except OSError as exc:
+        if exc.errno not in (EACCES, EPERM, EROFS):
+            raise
+        hint = (
+            "Run it as the directory's owner or as root, or name a directory inside a writable one. "
+            "In Compose, use the service `recover` (docs/runbooks/compose.md)."
+        )
+        raise AccessDenied("restore into", destination, f"{exc.strerror}: {exc.filename}", hint) from exc
 
 
 def swap_in(staged: Path, directory: Path) -> Path:

@@ -70,15 +70,18 @@ class RestoreResult:
         contents: describes what was restored, and from which backup.
         directory_to_start: a data directory on which the operator has yet to start PostgreSQL.
         previous_contents: where the directory that was at the destination is now.
+        before_start: what the operator has to do before starting PostgreSQL.
     """
 
     contents: str
     directory_to_start: Path | None = None
     previous_contents: Path | None = None
+    before_start: Sequence[str] = ()
 
     def __str__(self) -> str:
         summary = self.contents
         if self.directory_to_start:
+            summary = "; ".join([summary, *self.before_start])
             summary += f". Start PostgreSQL on {self.directory_to_start}: "
             summary += "it opens only after it has reached this target"
         if self.previous_contents:
@@ -177,6 +180,10 @@ class StoreBackups(ABC):
             HeldError: the destination server holds data, and replacing it was not approved.
             AlreadyExists: the destination directory is not empty.
         """
+
+    def backup_id_for(self, at: datetime, place: str) -> str:
+        """Return the ID of the backup that `recover` starts from."""
+        return self.newest_entry(at).backup.backup_id
 
     def check_recovery(self, at: datetime, place: str) -> list[str]:
         """Return the warnings for a recovery's plan. Raise, as `restore`, if the recovery is bound to fail."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -13,7 +14,14 @@ from psycopg2 import sql
 from psycopg2.extensions import encrypt_password
 
 from tiering.embedded.errors import read_log_tail
-from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, may_serve_directory, run_tool
+from tiering.embedded.processes import (
+    NOBODY,
+    ServerCommand,
+    bare_environment,
+    chown_to_nobody,
+    may_serve_directory,
+    run_tool,
+)
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import ProgramOrigin, StackState, write_private
 from tiering.stores.postgres.restore_settings import STACK_FOLDER, remove_restore_settings
@@ -106,7 +114,7 @@ class EmbeddedPostgres:
         """Create the database cluster if it is missing, rewrite its configuration, and clean up after a crash."""
         if not self._data.exists():
             self._create_data_directory()
-        if self._data.stat().st_uid == 0:  # root has restored or copied it
+        if os.geteuid() == 0 and self._data.stat().st_uid != NOBODY:  # root has restored or copied it
             chown_to_nobody([*self._data.rglob("*"), self._data])
         (self._data / "stack.conf").write_text(self._configuration())
         remove_restore_settings(self._data)  # a restored directory, or a standby's copy of one

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import io
 import json
-import re
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path, PurePosixPath
 from urllib.parse import quote
 
-from dotenv.parser import parse_stream
 from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.files.restore import check_restored_files, restore_snapshot
+from tiering.backup.files.saved_settings import collect_settings
 from tiering.backup.files.source_reading import measure_files
 from tiering.backup.files.take import SnapshotSources, take_snapshot
 from tiering.backup.interface import (
@@ -40,7 +38,7 @@ from tiering.model.recovery import Defect
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import parse_instant
 from tiering.policy.usage import referenced_files
-from tiering.settings import ENV_FILE, Settings, read_policies, read_text
+from tiering.settings import ENV_FILE, Settings, read_policies
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.schema_shapes import postgres_shape
 from tiering.stores.temporary import temporary_directory
@@ -65,9 +63,6 @@ INSTALLATION_FILES = ("prefect.yaml", "deployments/automations.yaml")
 """The working directory's files that override shipped ones. Like `.env`, they go under `INSTALLATION_PREFIX`."""
 
 _RESERVED_PATHS = (("project",), ("servers",), ("installation",), ("elsewhere",), ("policies.yaml",))
-
-_NEVER_SAVED = re.compile(r"\b(TIERING_(BACKUP(_S3_ACCESS|_S3_SECRET)?|EVIDENCE)_KEY|AWS_\w+)\s*=", re.IGNORECASE)
-"""Whoever can read one backup must not get the keys to the others, or the key that signs drill reports."""
 
 
 class FileBackups(StoreBackups):
@@ -98,7 +93,8 @@ class FileBackups(StoreBackups):
     def restore(self, request: RestoreRequest) -> RestoreResult:
         at = None if request.to == LATEST else parse_instant(request.to)
         backup = (self.catalogue.entry(request.backup_id) if request.backup_id else self.newest_entry(at)).backup
-        result = restore_snapshot(self.catalogue.vault, backup, Path(request.into), progress=request.progress)
+        with directories.raising_access_denied(request.into):
+            result = restore_snapshot(self.catalogue.vault, backup, Path(request.into), progress=request.progress)
         backup_time = format_time(backup.began_at, TimeStyle.SECOND_UTC)
         text = f"{plural(result.files, 'file')} as of {backup_time}, from {backup.backup_id}"
         skipped = ", ".join(result.left_out[:5])
@@ -115,7 +111,7 @@ class FileBackups(StoreBackups):
         if not is_approved:
             hint = "Choose an empty directory, or approve replacing this one."
             raise HeldError("recover", place, f"it is {occupant}", hint)
-        with directories.stage_beside(Path(place)) as staged:
+        with directories.stage_beside(Path(place)) as staged, directories.reporting_unchanged(place):
             result = self.restore(replace(request, into=str(staged)))
             return replace(result, previous_contents=directories.swap_in(staged, Path(place)))
 
@@ -125,7 +121,8 @@ class FileBackups(StoreBackups):
 
     @override
     def describe_contents(self, place: str) -> str | None:
-        count = len(list(Path(place).iterdir())) if Path(place).is_dir() else 0
+        with directories.raising_access_denied(place):
+            count = len(list(Path(place).iterdir())) if Path(place).is_dir() else 0
         return f"a directory with {plural(count, 'entry', 'entries')}" if count else None
 
     @override
@@ -166,8 +163,8 @@ class ApplicationDataBackups(FileBackups):
 class ConfigurationBackups(FileBackups):
     """The snapshots of the project's configuration files, the servers' settings and the database schemas.
 
-    They include `.env`, so that a rebuild restores the logins, but never the backup key or the credentials of a
-    separate backup location (decision 39). Passwords in server settings are redacted.
+    They include the effective settings, so that a recovery has the logins, but never the backup key or the credentials
+    of a separate backup location (decision 39). Passwords in server settings are redacted.
     """
 
     store = StoreName.CONFIGURATION
@@ -182,8 +179,9 @@ class ConfigurationBackups(FileBackups):
                 databases[name] = stack.enter_context(closing(Postgres(url, f"{tier} PostgreSQL")))
             sources = collect_configuration(Path(PROJECT), settings.policies, databases, settings.redis_url)
         overrides = {INSTALLATION_PREFIX + name: Path(name) for name in INSTALLATION_FILES if Path(name).is_file()}
-        env = {f"{INSTALLATION_PREFIX}{ENV_FILE}": _env_without_keys(read_text(ENV_FILE))} if ENV_FILE.exists() else {}
-        return SnapshotSources({**sources.trees, **overrides}, {**sources.texts, **env}, sources.left_out)
+        env_text, unsaved = collect_settings()
+        env = {f"{INSTALLATION_PREFIX}{ENV_FILE}": env_text.encode()} if env_text else {}
+        return SnapshotSources({**sources.trees, **overrides}, {**sources.texts, **env}, [*sources.left_out, *unsaved])
 
 
 def snapshot_path_of(name: str) -> str:
@@ -205,18 +203,6 @@ def _collect_named_files(policies: Path) -> SnapshotSources:
     missing_names = [name for name in names if not (policies.parent / name).is_file()]
     trees = {snapshot_path_of(name): policies.parent / name for name in names if name not in missing_names}
     return SnapshotSources(trees, left_out=describe_names("missing files that the policy names", missing_names))
-
-
-def _env_without_keys(text: str) -> bytes:
-    """Remove the keys from the text of `.env`, also where they are commented out."""
-    entries = (entry.original.string for entry in parse_stream(io.StringIO(text)))
-    return "".join(entry for entry in entries if not _NEVER_SAVED.search(entry)).encode()
-
-
-def without_variables(text: str, is_unwanted: Callable[[str], bool]) -> str:
-    """Remove variables from the text of a `.env` file, by their names in upper case. Comments are kept."""
-    entries = parse_stream(io.StringIO(text))
-    return "".join(entry.original.string for entry in entries if not (entry.key and is_unwanted(entry.key.upper())))
 
 
 def collect_configuration(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -21,7 +21,7 @@ from tiering.backup.lake.take import take_inventory
 from tiering.backup.lake.upload import find_lost_buckets, upload_inventory
 from tiering.backup.vault.opening import open_bucket
 from tiering.embedded import scratch_objects
-from tiering.errors import BadArgument, HeldError, NotFound, PermanentError
+from tiering.errors import AccessDenied, BadArgument, HeldError, NotFound, PermanentError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.recovery import Defect
 from tiering.model.text import TimeStyle, format_time, plural
@@ -34,6 +34,7 @@ from tiering.stores.ports import Bucket
 
 IN_PLACE = "in-place"
 REGION = "us-east-1"
+_REFILLING = "refilling/"
 Endpoint = tuple[str, SecretStr, SecretStr, str]
 """The URL, access key, secret key and region of an object store."""
 
@@ -102,15 +103,30 @@ class LakeBackups(StoreBackups):
         if place != IN_PLACE:
             return super().recover(at, place, is_approved=is_approved)
         settings = load_settings()
-        vault = self.catalogue.vault
-        backup = self.newest_entry(max(at, self.window().begins)).backup
-        buckets = buckets_of(settings)
-        lost_buckets = {role: buckets[role] for role in find_lost_buckets(read_inventory(vault, backup)[1], buckets)}
-        result = upload_inventory(vault, backup, lost_buckets)
+        refilled = self.refill_lost_buckets(settings, at)
         text = self._restore_in_place(settings, RestoreRequest(LATEST, place, at, is_approved), allow_missing=True)
-        if result.objects:
-            text = f"{result} as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}; {text}"
-        return RestoreResult(text)
+        return RestoreResult(f"{refilled}; {text}" if refilled else text)
+
+    @override
+    def backup_id_for(self, at: datetime, place: str) -> str:
+        # A lake in place follows the catalog, and an inventory after the target has the earlier objects too.
+        return self.newest_entry(max(at, self.window().begins) if place == IN_PLACE else at).backup.backup_id
+
+    def refill_lost_buckets(self, settings: Settings, at: datetime) -> str:
+        """Restore the configured buckets that have lost their data, which needs no catalog. Describe it, if any has."""
+        vault = self.catalogue.vault
+        backup = self.catalogue.entry(self.backup_id_for(at, IN_PLACE)).backup
+        buckets = buckets_of(settings)
+        # A bucket that an interrupted upload has partly filled no longer looks lost, so the vault remembers it.
+        unfinished_roles = {stat.key.removeprefix(_REFILLING) for stat in vault.list_objects(_REFILLING)}
+        lost_roles = unfinished_roles.union(find_lost_buckets(read_inventory(vault, backup)[1], buckets))
+        with suppress(AccessDenied, StoreUnavailable):  # a recovery kit may only be allowed to read
+            for role in lost_roles - unfinished_roles:
+                vault.put(_REFILLING + role, b"")
+                unfinished_roles.add(role)
+        result = upload_inventory(vault, backup, {role: buckets[role] for role in sorted(lost_roles)})
+        vault.discard([_REFILLING + role for role in unfinished_roles])
+        return f"{result} as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}" if result.objects else ""
 
     def _restore_in_place(self, settings: Settings, request: RestoreRequest, *, allow_missing: bool = False) -> str:
         if request.to != LATEST:

@@ -146,9 +146,16 @@ class MongoBackups(StoreBackups):
         return RestoreResult("; ".join([summary, "every document was read back", *remarks]))
 
     @override
-    def check_recovery(self, at: datetime, place: str) -> list[str]:
+    def backup_id_for(self, at: datetime, place: str) -> str:
+        return self._backup_for(at).backup_id
+
+    def _backup_for(self, at: datetime) -> Backup:
         target = OplogTarget.parse(self._recovery_target(at))
-        backup = plan_restore(self.catalogue, target, self.source, timeline=self.timeline, reads_dump=False).backup
+        return plan_restore(self.catalogue, target, self.source, timeline=self.timeline, reads_dump=False).backup
+
+    @override
+    def check_recovery(self, at: datetime, place: str) -> list[str]:
+        backup = self._backup_for(at)
         with MongoServer(SecretStr(place), "destination MongoDB") as server:
             present = read_inventory(server)
             if present.namespaces and not read_restore_phase(server):  # the leftovers of a restore are dropped first

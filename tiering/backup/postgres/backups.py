@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -24,6 +25,7 @@ from tiering.backup.plan.timelines import EARLIEST, Timelines
 from tiering.backup.plan.wal import (
     RecoveryTarget,
     TargetKind,
+    bases_before,
     choose_path,
     consistent_at,
     evaluate_archive,
@@ -32,6 +34,7 @@ from tiering.backup.plan.wal import (
     target_too_early_error,
     usable_bases,
 )
+from tiering.backup.postgres import data_directory
 from tiering.backup.postgres.clusters import choose_cluster, has_several_clusters, open_wal_scan, read_clusters
 from tiering.backup.postgres.external_configuration import verify_configuration
 from tiering.backup.postgres.restore import (
@@ -137,26 +140,48 @@ class PostgresBackups(StoreBackups):
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
         purpose = RestorePurpose.SIDE_COPY if request.is_side_copy else RestorePurpose.PRIMARY
-        restored = restore_directory(
-            self.catalogue, parse_target(request.to, timeline=self._timeline_number()), Path(request.into), self.source,
-            _pg_tools(), purpose=purpose, incarnation=self.cluster, backup_id=request.backup_id,
-            progress=request.progress,
-        )  # fmt: skip
-        return self._result(restored)
+        target = parse_target(request.to, timeline=self._timeline_number())
+        with directories.raising_access_denied(request.into):
+            owner = data_directory.find_owner(Path(request.into))
+            restored = restore_directory(
+                self.catalogue, target, Path(request.into), self.source, _pg_tools(), purpose=purpose,
+                incarnation=self.cluster, backup_id=request.backup_id, progress=request.progress,
+            )  # fmt: skip
+        return replace(self._result(restored), before_start=data_directory.hand_over(restored.directory, owner))
+
+    @override
+    def backup_id_for(self, at: datetime, place: str) -> str:
+        target = RecoveryTarget(TargetKind.TIME, at)
+        with self._open_scan(self.choose_cluster(at)) as scan:
+            timeline = self._timeline_number() or max(scan.archive.spans, default=0)
+            if len(scan.archive.spans) > 1:
+                timeline = int(read_timelines(scan).choose(at, self.timeline).name)
+            with scan.open_timeline(timeline) as branch:
+                entries = self.catalogue.entries(self.store, self.source)
+                bases = usable_bases(entries, branch.archive.path, scan.incarnation)
+        if earlier_bases := bases_before(bases, target):
+            return earlier_bases[0].backup_id
+        raise target_too_early_error(bases, target)
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """Restore a new primary. An existing directory is moved aside once its replacement is complete."""
-        if not (contents := self.describe_contents(place)):
-            return self._result(self._restore_primary(at, Path(place)))
-        if not is_approved:
+        """Restore a new primary. The destination changes only when that is complete, and its contents are kept."""
+        # A symbolic link stays, because it may lead to the database's own disk.
+        directory = Path(place).resolve() if os.path.islink(place) else Path(place)
+        self._require_free(place, is_approved=is_approved)
+        with directories.raising_access_denied(place), data_directory.stage(directory) as staged:
+            with directories.reporting_unchanged(place):
+                result = self._result(self._restore_primary(at, staged))
+                remarks = data_directory.hand_over(staged, data_directory.find_owner(directory))
+                self._require_free(place, is_approved=is_approved)  # a server may have been started meanwhile
+            previous = data_directory.put_in_place(staged, directory)
+        return replace(result, directory_to_start=Path(place), previous_contents=previous, before_start=remarks)
+
+    def _require_free(self, place: str, *, is_approved: bool) -> None:
+        contents = self.describe_contents(place)
+        if contents and not is_approved:
             raise HeldError("recover", place, contents, "Replacing it requires approval.")
         self.require_replaceable(place)
-        with directories.stage_beside(Path(place)) as staged:
-            result = self._result(self._restore_primary(at, staged))
-            self.require_replaceable(place)  # a server may have been started meanwhile
-            previous = directories.swap_in(staged, Path(place))
-        return replace(result, directory_to_start=Path(place), previous_contents=previous)
 
     def _restore_primary(self, at: datetime, into: Path) -> RestoredDirectory:
         restored = restore_directory(
@@ -170,13 +195,13 @@ class PostgresBackups(StoreBackups):
     def require_replaceable(self, place: str) -> None:
         if _has_running_server(Path(place)):
             raise HeldError("recover", place, _RUNNING_SERVER, "Stop the server first.")
-        directories.require_replaceable(Path(place))
 
     @override
     def describe_contents(self, place: str) -> str | None:
         directory = Path(place)
-        if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
-            return None
+        with directories.raising_access_denied(place):
+            if not directory.exists() or (directory.is_dir() and not data_directory.list_contents(directory)):
+                return None
         if not (directory / "PG_VERSION").exists():
             return "files that are not a PostgreSQL data directory"
         return _RUNNING_SERVER if _has_running_server(directory) else "a PostgreSQL data directory"

@@ -71,6 +71,10 @@ class RedisBackups(StoreBackups):
         return details
 
     @override
+    def backup_id_for(self, at: datetime, place: str) -> str:
+        return snapshot_at(self.catalogue, self.source, at).backup_id
+
+    @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
         if request.backup_id is not None:
             backup = self.catalogue.entry(request.backup_id).backup

@@ -1,0 +1,120 @@
+"""Put a restored data directory in its place, and give it to the user that runs PostgreSQL.
+
+An ordinary directory is replaced by two renames (`backup/directories.py`). A volume cannot be renamed, so its entries
+are exchanged instead. The restore and the previous contents are then folders in it whose names begin with `pgsql_tmp`:
+base backups omit those, and the server does not clean them up at the top of its directory.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from tiering.backup import directories
+from tiering.errors import PermanentError
+from tiering.stores.temporary import temporary_directory
+
+_OWN_PREFIX = "pgsql_tmp."
+_VERSION_FILE = "PG_VERSION"
+
+
+def is_volume(directory: Path) -> bool:
+    """Return whether a directory exists and cannot be renamed."""
+    return directory.is_dir() and (os.path.ismount(directory) or not os.access(directory.absolute().parent, os.W_OK))
+
+
+def list_contents(directory: Path) -> list[Path]:
+    """List what a recovery would replace, beginning with the file without which no server starts."""
+    entries = [entry for entry in directory.iterdir() if not entry.name.startswith((_OWN_PREFIX, "lost+found"))]
+    return sorted(entries, key=lambda entry: entry.name != _VERSION_FILE)
+
+
+@contextmanager
+def stage(directory: Path) -> Iterator[Path]:
+    """Yield a path to restore to, which is removed on exit unless `put_in_place` has used it."""
+    if is_volume(directory):
+        # A restore also needs the parent of its destination, for WAL and for combining backups.
+        with temporary_directory(f"{_OWN_PREFIX}recovered-", directory) as parent:
+            yield Path(parent, "data")
+    else:
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        with directories.stage_beside(directory) as staged:
+            yield staged
+
+
+def put_in_place(staged: Path, directory: Path) -> Path | None:
+    """Replace the contents of a directory by a complete restore; return where the previous ones are, if it had any."""
+    if is_volume(directory):
+        try:
+            return _exchange_entries(staged, directory)
+        except OSError as exc:
+            hint = f"Remove the cause, and repeat the recovery. What was moved is in the folders {_OWN_PREFIX}data*."
+            cause = f"{exc.filename} cannot be moved: {exc.strerror}"
+            raise PermanentError("recover", str(directory), cause, hint) from exc
+    if directory.exists() and (directory.is_file() or any(directory.iterdir())):
+        return directories.swap_in(staged, directory)
+    os.sync()
+    staged.replace(directory)
+    return None
+
+
+def _exchange_entries(staged: Path, volume: Path) -> Path | None:
+    """Move the old entries aside and the new ones in. After a crash, the volume has one whole cluster or none."""
+    # Without the sync, a power cut could preserve the renames but lose the contents of the files.
+    os.sync()
+    # This folder gets its final name only when it is complete, so the next recovery adds what a crash has left out.
+    collected = volume / f"{_OWN_PREFIX}data"
+    for entry in list_contents(volume):
+        collected.mkdir(mode=0o700, exist_ok=True)
+        entry.rename(collected / entry.name)
+    previous = None
+    if collected.exists():
+        _copy_owner(staged, collected)
+        previous = directories.move_aside(collected)
+
+    _copy_owner(staged, volume)
+    with suppress(PermissionError):  # the volume is another user's, who must have given it this mode
+        volume.chmod(0o700)
+    for entry in reversed(list_contents(staged)):
+        entry.rename(volume / entry.name)
+    os.sync()
+    return previous
+
+
+def _copy_owner(source: Path, target: Path) -> None:
+    stat = source.stat()
+    with suppress(PermissionError):
+        os.chown(target, stat.st_uid, stat.st_gid)
+
+
+def find_owner(directory: Path) -> tuple[int, int] | None:
+    """Return the user and group that will run PostgreSQL on a directory; None if nothing names another than this one.
+
+    That is the directory's present owner. PostgreSQL refuses root, for whom it is otherwise the owner of the parent, or
+    the user `postgres`.
+    """
+    is_root = os.geteuid() == 0
+    for path in (directory, directory.absolute().parent) if is_root else (directory,):
+        if path.exists() and (stat := path.stat()).st_uid not in (0, os.geteuid()):
+            return stat.st_uid, stat.st_gid
+    if is_root:
+        with suppress(KeyError):
+            user = pwd.getpwnam("postgres")
+            return user.pw_uid, user.pw_gid
+    return None
+
+
+def hand_over(directory: Path, owner: tuple[int, int] | None) -> list[str]:
+    """Give a restored directory to the owner from `find_owner`. Return a remark if a person still has to."""
+    if owner is None:
+        return ["the files belong to root: give them to the user that runs PostgreSQL"] if os.geteuid() == 0 else []
+    try:
+        # The top is last, so that its new owner cannot redirect the walk with a symbolic link.
+        for path in [*directory.rglob("*"), directory]:
+            os.chown(path, *owner, follow_symlinks=False)
+    except PermissionError:
+        return [f"the files could not be given to uid {owner[0]}, who owned the directory: run `chown -R` as root"]
+    return []
