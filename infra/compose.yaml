@@ -2,6 +2,7 @@
 #   python3 infra/make_env.py                                                   writes passwords and settings to .env
 #   docker compose --env-file .env -f infra/compose.yaml up -d                  the stores and the Prefect server only
 #   docker compose --env-file .env -f infra/compose.yaml --profile app up -d    also the installation, worker and services
+# To recover from backups, see docs/runbooks/compose.md.
 name: tiering
 
 x-logging: &logging {driver: json-file, options: {max-size: 10m, max-file: "3"}} # by default, Docker never rotates logs
@@ -33,11 +34,12 @@ x-app: &app
   logging: *logging
   volumes:
     - /tmp
-    - ${TIERING_SCRATCH_DIR:-scratch}:/var/tmp # test restores, and the lake files being exported
-    - ../deployments/policies.yaml:/app/deployments/policies.yaml:ro
+    - &scratch ${TIERING_SCRATCH_DIR:-scratch}:/var/tmp # test restores, exports and the monitor's history
+    - &backups ${TIERING_BACKUP_DIR:-/dev/null}:${TIERING_BACKUP_DIR:-/mnt/no-backup-directory}
+    - &policy ../deployments/policies.yaml:/app/deployments/policies.yaml:ro
+    - &own-files ../deployments/own:/app/deployments/own:ro # the suites and SQL files that your policy names
     - ../prefect.yaml:/app/prefect.yaml:ro
     - redis:/data:ro # for AOF backups, at the same path as in the Redis containers
-    # - /mnt/backups:/mnt/backups # with TIERING_BACKUP_DIR=/mnt/backups
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   environment: # a variable without a value is passed through if it is set
@@ -88,7 +90,7 @@ x-app: &app
     TIERING_MONITOR_LOGIN:
     TIERING_MONITOR_URL:
     TIERING_MONITOR_EXTERNAL_URL:
-    TIERING_MONITOR_FILE: ${TIERING_MONITOR_FILE:-/tmp/monitor.npz}
+    TIERING_MONITOR_FILE: ${TIERING_MONITOR_FILE:-/var/tmp/monitor.npz}
     TIERING_REGION:
     TIERING_REGIONS_DIR:
     TIERING_WITNESS_BUCKET:
@@ -111,6 +113,23 @@ x-app: &app
     TIERING_LAKE_SERVICE_READER_BYTES:
     TIERING_MANUAL_PROMOTION:
     TIERING_MIRROR_INTERVAL_SECONDS:
+    # The other lines of .env, and those that have another value above, for the configuration backup.
+    HOST_ENV_POSTGRES_IMAGE: ${POSTGRES_IMAGE:-}
+    HOST_ENV_POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:-}
+    HOST_ENV_MONGO_VERSION: ${MONGO_VERSION:-}
+    HOST_ENV_MONGO_PASSWORD: ${MONGO_PASSWORD:-}
+    HOST_ENV_MONGO_PORT: ${MONGO_PORT:-}
+    HOST_ENV_REDIS_PASSWORD: ${REDIS_PASSWORD:-}
+    HOST_ENV_S3_SECRET_KEY: ${S3_SECRET_KEY:-}
+    HOST_ENV_PREFECT_SERVER_API_AUTH_STRING: ${PREFECT_SERVER_API_AUTH_STRING:-}
+    HOST_ENV_EXTRAS: ${EXTRAS:-}
+    HOST_ENV_SERVICES: ${SERVICES:-}
+    HOST_ENV_GATEWAY_PLATFORM_URL: ${GATEWAY_PLATFORM_URL:-}
+    HOST_ENV_PLATFORM_NETWORK: ${PLATFORM_NETWORK:-}
+    HOST_ENV_TIERING_REDIS_MAXMEMORY: ${TIERING_REDIS_MAXMEMORY:-}
+    HOST_ENV_TIERING_REDIS_MAXMEMORY_POLICY: ${TIERING_REDIS_MAXMEMORY_POLICY:-}
+    HOST_ENV_TIERING_SCRATCH_DIR: ${TIERING_SCRATCH_DIR:-}
+    HOST_ENV_TIERING_MONITOR_FILE: ${TIERING_MONITOR_FILE:-}
 
 services:
   # A volume stays with the major version that wrote it, so .env names the images of PostgreSQL and MongoDB.
@@ -124,10 +143,19 @@ services:
       PGDATA: /var/lib/postgresql/data
       # This locale is the same on every machine that may have to restore a backup.
       POSTGRES_INITDB_ARGS: --encoding=UTF8 --locale=C --locale-provider=builtin --builtin-locale=C.UTF-8 --data-checksums
-    entrypoint: # the image's pg_hba.conf allows no replication from outside the container
+    entrypoint:
       - sh
       - -ec
       - |
+        # A recovered database has the password of its own time. It gets the one in .env when it has replayed its WAL.
+        if [ -e "$$PGDATA/recovery.signal" ] || [ -e /tmp/login.sql ]; then
+          printf '%s\n' '\getenv password POSTGRES_PASSWORD' \
+            'SET log_statement = none; SET log_min_error_statement = panic; SET log_min_duration_statement = -1;' \
+            "SET synchronous_commit = local; ALTER ROLE tiering PASSWORD :'password';" > /tmp/login.sql
+          (until pg_isready -q -U tiering -d trading; do sleep 1; done
+           psql -qw -U tiering -d trading -f /tmp/login.sql || true; rm /tmp/login.sql) &
+        fi
+        # The image's pg_hba.conf allows no replication from outside the container.
         printf 'include %s\nhost replication tiering all scram-sha-256\n' "$$PGDATA/pg_hba.conf" > /tmp/pg_hba.conf
         exec docker-entrypoint.sh "$$@"
       - sh
@@ -139,7 +167,9 @@ services:
     ports: ["127.0.0.1:5432:5432"]
     volumes: ["postgres:/var/lib/postgresql/data"]
     healthcheck: # over TCP, because the temporary server of the first start answers on the socket
-      {test: [CMD, pg_isready, -h, 127.0.0.1, -U, tiering, -d, trading], interval: 2s, retries: 300}
+      test: [CMD, sh, -c, "pg_isready -h 127.0.0.1 -U tiering -d trading && test ! -e /tmp/login.sql"]
+      interval: 2s
+      retries: 43200 # a recovery may replay WAL for hours
     stop_grace_period: 1m
     restart: unless-stopped
     logging: *logging
@@ -179,6 +209,8 @@ services:
     environment:
       MONGO_INITDB_ROOT_USERNAME: tiering
       MONGO_INITDB_ROOT_PASSWORD: ${MONGO_PASSWORD:?set MONGO_PASSWORD}
+      # This turns off TCMalloc's per-CPU caches, with which MongoDB 8 does not start on Linux 6.19 to 7.0.13.
+      GLIBC_TUNABLES: glibc.pthread.rseq=1
     entrypoint: # a set with users needs a key file; no other member has to know the key
       - sh
       - -ec
@@ -240,6 +272,7 @@ services:
     environment:
       PREFECT_SERVER_DATABASE_CONNECTION_URL: postgresql+asyncpg://tiering:${POSTGRES_PASSWORD}@postgres/prefect
       PREFECT_SERVER_API_AUTH_STRING: # login for the API and UI; if unset, there is no authentication
+      PREFECT_SERVER_UI_API_URL: /api # at whichever address the browser has reached the UI
       # On a busy machine, the database exceeds the default timeouts of 5 and 10 seconds.
       PREFECT_SERVER_DATABASE_CONNECTION_TIMEOUT: "30"
       PREFECT_SERVER_DATABASE_TIMEOUT: "60"
@@ -265,16 +298,42 @@ services:
       sh -c 'psql -h postgres -U tiering -d trading -c "CREATE DATABASE prefect" || true;
       psql -h postgres -U tiering -d prefect -c "CREATE EXTENSION IF NOT EXISTS pg_trgm"'
 
+  recover: # restores the volumes from the backups, between `compose down` and `compose up -d`
+    <<: *app
+    profiles: [recovery]
+    volumes: [/tmp, *scratch, *backups, *policy, *own-files, "postgres:/var/lib/postgresql/data"]
+    # It needs rights to the files of PostgreSQL's user, which Docker gives only to root. It then becomes our user,
+    # because an NFS server does not let root into the backup directory.
+    user: "0:0"
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, SETGID, SETPCAP, SETUID]
+    entrypoint: >-
+      setpriv --reuid=10001 --regid=10001 --clear-groups --securebits=+no_setuid_fixup
+      --inh-caps=+chown,+dac_override,+fowner --ambient-caps=+chown,+dac_override,+fowner
+      tiering recover-compose
+    command: [--help]
+    depends_on: &other-stores
+      redis-cluster: {condition: service_completed_successfully}
+      mongo-replica-set: {condition: service_completed_successfully}
+      s3: {condition: service_healthy}
+    init: true
+
+  finish-recovery: # after `recover`, reconciles the stores and takes new backups; otherwise exits at once
+    <<: *app
+    command: [sh, -c, "test ! -e /var/tmp/recovery.json || exec tiering recover-compose --finish"]
+    depends_on:
+      <<: *other-stores
+      postgres: {condition: service_healthy}
+    init: true
+
   install: # creates schemas, tables, buckets, the work pool and deployments, then exits; runs at every `up`
     <<: *app
     build: {context: .., dockerfile: infra/Dockerfile, args: {EXTRAS: "${EXTRAS-embedded}"}}
     command: [sh, -c, tiering install && exec python -m deployments.apply /app]
     depends_on:
+      <<: *other-stores
       postgres: {condition: service_healthy}
       prefect: {condition: service_healthy}
-      redis-cluster: {condition: service_completed_successfully}
-      mongo-replica-set: {condition: service_completed_successfully}
-      s3: {condition: service_healthy}
+      finish-recovery: {condition: service_completed_successfully}
 
   worker:
     <<: *app

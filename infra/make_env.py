@@ -1,4 +1,4 @@
-"""Write `.env` with random passwords: `python3 infra/make_env.py [--kubernetes | --platform FILE]`.
+"""Write `.env` with random passwords: `python3 infra/make_env.py [--kubernetes | --platform FILE] [--from-backup]`.
 
 The file is for infra/compose.yaml, or for infra/kubernetes with its example stores. Uses only the standard library,
 because the host may have only Docker. An existing file is not overwritten, since servers keep their first password.
@@ -8,10 +8,15 @@ from __future__ import annotations
 
 import argparse
 import base64
+import json
 import os
 import re
 import secrets
+import subprocess
 import sys
+import tempfile
+import time
+from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import quote
 
@@ -35,6 +40,10 @@ IMAGES = {"POSTGRES_IMAGE": "postgres:18-trixie", "MONGO_VERSION": "8.0"}
 
 MONGO_PORT_BESIDE_PLATFORM = "27019"
 """TradingAgents-CN publishes 27017, and 27018 is the default of `tiering gateway`."""
+
+CHECKOUT = Path(__file__).absolute().parents[1]
+POLICY = "deployments/policies.yaml"
+BACKUP_LOCATION = ("TIERING_BACKUP_DIR", "TIERING_BACKUP_S3_", "TIERING_BACKUP_BUCKET")
 
 
 def make_lines(places: dict[str, str]) -> dict[str, str]:
@@ -87,21 +96,109 @@ def platform_lines(file: str) -> dict[str, str]:
     }
 
 
+def read_recovery_kit() -> dict[str, str]:
+    """Return the exported settings, which must include the backup location and its key."""
+    kit = {name: value for name, value in os.environ.items() if value and name.startswith(("TIERING_", "AWS_"))}
+    has_location = kit.keys() & {"TIERING_BACKUP_DIR", "TIERING_BACKUP_S3_URL", "TIERING_S3_URL"}
+    if "TIERING_BACKUP_KEY" not in kit or not has_location:
+        raise SystemExit("--from-backup: export TIERING_BACKUP_KEY, and TIERING_BACKUP_DIR or TIERING_BACKUP_S3_URL")
+    directory = kit.get("TIERING_BACKUP_DIR")
+    if directory and not (os.path.isabs(directory) and os.path.isdir(directory)):  # Docker would create it
+        raise SystemExit(f"TIERING_BACKUP_DIR={directory} is not the absolute path of a directory; is it mounted?")
+    return kit
+
+
+def read_backup() -> tuple[dict[str, str], dict[str, bytes]]:
+    """Read the saved variables and files: with this Python if it has Tiering, and otherwise with Tiering's image."""
+    python = [sys.executable]
+    # Compose refuses its file without these, although no server is started.
+    environment = dict.fromkeys(("POSTGRES_PASSWORD", "REDIS_PASSWORD", "MONGO_PASSWORD", "S3_SECRET_KEY"), "unused")
+    environment.update(os.environ)
+    try:
+        if not find_spec("tiering"):
+            compose = ["docker", "compose", "--env-file", os.devnull, "-f", str(CHECKOUT / "infra/compose.yaml")]
+            compose += ["--profile", "app"]
+            print("building Tiering's image, to read the backups", flush=True)
+            subprocess.run([*compose, "build"], env=environment, check=True)
+            python = [*compose, "run", "--rm", "--no-deps", "-T", "install", "python"]
+        with tempfile.TemporaryDirectory() as without_env_file:
+            command = [*python, "-m", "tiering.cli.saved_configuration"]
+            text = subprocess.check_output(command, cwd=without_env_file, env=environment, stdin=subprocess.DEVNULL)
+    except FileNotFoundError:
+        raise SystemExit("--from-backup needs Docker Compose, or a Python in which Tiering is installed") from None
+    except subprocess.CalledProcessError:
+        raise SystemExit("the backups could not be read, and nothing was written") from None
+    saved = json.loads(text.splitlines()[-1])
+    if POLICY not in saved["files"]:
+        raise SystemExit("the backup location has no configuration, and nothing was written; check the location")
+    return saved["variables"], {name: base64.b64decode(data) for name, data in saved["files"].items()}
+
+
+def recover_lines(new_lines: dict[str, str]) -> dict[str, str]:
+    """Restore the policy files into the checkout, and return the lost installation's variables."""
+    kit = read_recovery_kit()
+    saved, files = read_backup()
+    if not saved:
+        print("the backups have no settings: the passwords are new, and other settings have their defaults")
+        saved = new_lines
+    elif "POSTGRES_PASSWORD" not in saved:
+        raise SystemExit("the backups are not of containers; see docs/runbooks/lost-machine.md. Nothing was written.")
+    lines = {name: value for name, value in saved.items() if not name.startswith(BACKUP_LOCATION)}
+    if not os.path.isdir(lines.get("TIERING_SCRATCH_DIR", "/")):
+        print(f"TIERING_SCRATCH_DIR is left out, because this host has no {lines.pop('TIERING_SCRATCH_DIR')}")
+    for name, data in files.items():
+        restore_file(name, data)
+    return lines | kit
+
+
+def restore_file(name: str, data: bytes) -> None:
+    """Write a file into the checkout. Another file of that name is moved aside."""
+    path = Path(os.path.normpath(CHECKOUT / name))
+    if not path.is_relative_to(CHECKOUT):
+        print(f"{name} is outside the checkout; get it with `tiering restore --store configuration`")
+        return
+    if path.exists():
+        if path.read_bytes() == data:
+            return
+        path.rename(f"{path}.before-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
+    path.chmod(0o644)  # the containers run as another user
+    print(f"{name} restored")
+
+
+def quote_for_compose(value: str) -> str:
+    """Quote a value unless Compose and a shell read it as it is."""
+    if re.fullmatch(r"[\w@%+=:,./?-]*", value, re.ASCII):
+        return value
+    if not re.search(r"['\\]", value):
+        return f"'{value}'"
+    return '"' + re.sub(r'(["$\\])', r"\\\1", value) + '"'
+
+
 def main() -> int:
     """Write the file, readable by its owner only."""
     parser = argparse.ArgumentParser(description=__doc__)
     where = parser.add_mutually_exclusive_group()
     where.add_argument("--platform", type=platform_lines, metavar="FILE", help="the .env of TradingAgents-CN")
     where.add_argument("--kubernetes", action="store_true", help="use the stores in infra/kubernetes/stores")
+    parser.add_argument(
+        "--from-backup",
+        action="store_true",
+        help="restore a lost host's settings and policy; export the backup location and TIERING_BACKUP_KEY first",
+    )
     parser.add_argument("--file", default=".env")
     options = parser.parse_args()
-    try:
-        target = os.open(options.file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    except FileExistsError:
+    if os.path.lexists(options.file):
         print(f"{options.file} already exists and was not changed; use --file to write another", file=sys.stderr)
         return 1
+
     lines = make_lines(KUBERNETES) if options.kubernetes else IMAGES | (options.platform or make_lines(COMPOSE))
-    with open(target, "w", encoding="utf-8") as opened:
+    if options.from_backup:
+        lines = recover_lines(lines)
+    if not options.kubernetes:  # kubectl would keep the quotes
+        lines = {name: quote_for_compose(value) for name, value in lines.items()}
+    with open(os.open(options.file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as opened:
         opened.writelines(f"{name}={value}\n" for name, value in lines.items())
     print(f"{options.file} written; keep a copy of its TIERING_BACKUP_KEY away from the backups")
     return 0

@@ -76,7 +76,7 @@ def recover_source(run: RecoveryRun, source: str) -> Recovered:
 @task(name="finish recovery", task_run_name="reconcile", **ONCE)
 @watch_progress()
 def finish_recovery(run: RecoveryRun, at: datetime, approved_by: str) -> RecoveryOutcome:
-    """Reconcile the stores. The task is skipped if they are not the configured ones, or are not all running yet."""
+    """Reconcile and back up the stores. Skipped if they are not the configured ones, or are not all running yet."""
     outcome = recovery.api.finish_recovery(run, at, f"recover ({approved_by})", erasure.api.reapply_erasures)
     return outcome if outcome.reconciled else mark_skipped(" ".join(outcome.notes) or "nothing to reconcile", outcome)
 

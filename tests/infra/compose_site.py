@@ -25,7 +25,7 @@ class ComposeInstallation(Installation):
         return json.loads(done.stdout)
 
     def start_stores(self):
-        self.compose.up(*self.compose.services["install"]["depends_on"].keys() - {"prefect"})
+        self.compose.up(*self.compose.services["install"]["depends_on"].keys() - {"prefect", "finish-recovery"})
 
     def findings(self):
         """Return the doctor's limits and problems of the stores."""

@@ -80,7 +80,26 @@ def test_our_containers_get_every_setting_and_can_write_nowhere_else(name: str) 
     assert {variable for variable in service["environment"] if variable.startswith("TIERING_")} == wanted
     assert service["read_only"]
     scratch = "${TIERING_SCRATCH_DIR:-scratch}:" + service["environment"]["TIERING_SCRATCH_DIR"]
-    assert [volume for volume in service["volumes"] if not volume.endswith(":ro")] == ["/tmp", scratch]
+    writable = ["/tmp", scratch, "${TIERING_BACKUP_DIR:-/dev/null}:${TIERING_BACKUP_DIR:-/mnt/no-backup-directory}"]
+    if name == "recover":
+        writable += SERVICES["postgres"]["volumes"]
+    assert [volume for volume in service["volumes"] if not volume.endswith(":ro")] == writable
+
+
+def test_every_line_of_env_reaches_the_configuration_backup() -> None:
+    used = {name for file in INFRA.glob("compose*.yaml") for name in re.findall(r"(?<!\$)\$\{(\w+)", file.read_text())}
+    for service in SERVICES.values():
+        used |= {name for name, value in service.get("environment", {}).items() if value is None}
+    passed = {name.removeprefix("HOST_ENV_") for name in SERVICES["worker"]["environment"]}
+    assert used - passed == {"TIERING_VERSION"}, "only the image's tag follows the checkout"
+
+
+def test_the_monitor_keeps_its_history_in_a_named_volume() -> None:
+    assert SERVICES["services"]["environment"]["TIERING_MONITOR_FILE"].partition(":-")[2].startswith("/var/tmp/")
+
+
+def test_the_ui_calls_the_api_at_the_browsers_address() -> None:
+    assert SERVICES["prefect"]["environment"].get("PREFECT_SERVER_UI_API_URL") == "/api"
 
 
 def test_our_image_has_the_servers_that_test_restores_need() -> None:

@@ -23,7 +23,6 @@ from tiering.model.backup import StoreName, lsn_text
 from tiering.recovery import recover
 from tiering.recovery.rebuild import survey
 from tiering.recovery.rebuild.configuration import APP_DATA
-from tiering.settings import RecoverySettings
 
 
 @pytest.fixture
@@ -159,7 +158,6 @@ def test_a_rebuild_refuses_an_archive_that_still_grows(catalogue, tmp_path):
     wire = Tripwire(archive_wal, also_at=lambda *_: True)
     wire.arm(None)
     growing = Catalogue(Vault(Wired(DirectoryObjects(tmp_path / "vault"), "vault", wire), Keyring(KEY)))
-    kit = RecoverySettings(backup_dir=tmp_path / "vault", backup_key=KEY)
 
     with pytest.raises(errors.HeldError, match="still archiving"):
-        survey._require_no_archiver(survey.RebuildMachine(tmp_path, kit, growing, (), print))
+        survey.require_no_archiver(growing, print)

@@ -8,7 +8,9 @@ from tests.runbooks.pages import NOT_RUN, RUNBOOKS, Shell, commands, follows, se
 from tests.runbooks.transcripts import find_difference
 from tests.support.sources import sources
 
-PAGES = sorted(file.stem for file in RUNBOOKS.glob("*.md"))
+PAGES = sorted(file.stem for file in RUNBOOKS.glob("*.md") if file.stem != "compose")
+"""The runbook for Compose needs a container engine, so `make compose` follows it."""
+
 MAIN_PAGES = [
     *(f"../getting-started/{name}" for name in ("quickstart", "prefect-ui", "existing-table", "existing-collection")),
     *(f"../guides/{name}" for name in ("queries", "backups", "repair", "production")),

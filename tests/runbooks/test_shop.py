@@ -3,7 +3,7 @@
 import pytest
 
 from tests.runbooks.pages import fill_target, follows
-from tests.runbooks.shop import BACKUPS, DATA, SIDE_COPY, open_shop
+from tests.runbooks.shop import BACKUPS, SIDE_COPY, open_shop
 from tests.support.wait import wait_until
 from tiering.embedded.ports import choose_port
 
@@ -78,11 +78,12 @@ def test_an_emptied_table_is_restored_and_recovered(shop):
     paths = shop.places("/srv/pg")
     shop.stop_services()
     shop.shell.follow(*place, only=slice(3), fill=fill_target(*place, good) | paths, codes={"approve": 0, "recover": 1})
-    shop.hand_over(DATA)
     shop.shell.follow(*place, only=slice(3, 4), fill=paths)
-    shop.wait_open(shop.port)
     shop.shell.follow(*place, only=slice(4, None))
     assert shop.orders() == before
+    assert shop.shell.run("tiering backups --json").json["gaps"] == []
+    assert shop.sql("SELECT slot_name FROM pg_replication_slots") == [], "an unused slot would fill the disk"
+    assert "postgresql/main" not in shop.shell.run("tiering recover --finish --json").json["backups"]
 
 
 @follows("drill", "Run a drill", "Evidence for auditors")

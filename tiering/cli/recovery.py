@@ -16,7 +16,15 @@ from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
 if TYPE_CHECKING:
-    from tiering.model.recovery import DrillReport
+    from tiering.model.recovery import DrillReport, RecoveryOutcome
+    from tiering.recovery import RecoveryPlan
+
+Target = Annotated[str, typer.Option(help="Recovery target: `latest` or a time with zone.")]
+Timeline = Annotated[
+    int | None, typer.Option(help="The PostgreSQL timeline. Default: the primary's at the target.", min=1)
+]
+Approve = Annotated[str, typer.Option(help="Your name, to allow overwriting data; requires --confirm.")]
+Confirm = Annotated[str, typer.Option(help="The confirmation phrase from the plan.")]
 
 evidence_app = typer.Typer(help="List and verify signed drill reports.", no_args_is_help=True)
 
@@ -111,14 +119,15 @@ def _drill_tables(report: DrillReport, title: str) -> list[output.Table]:
 
 
 def recover(
-    to: Annotated[str, typer.Option(help="Recovery target: `latest` or a time with zone.")],
-    into: Annotated[list[str], typer.Option(metavar="<store=destination>", help="Repeat for each store.")],
-    timeline: Annotated[
-        int | None, typer.Option(help="The PostgreSQL timeline. Default: the primary's at the target.", min=1)
+    to: Target = "",
+    into: Annotated[
+        list[str] | None, typer.Option(metavar="<store=destination>", help="Repeat for each store.")
     ] = None,
+    timeline: Timeline = None,
     cluster: Cluster = "",
-    approve: Annotated[str, typer.Option(help="Your name, to allow overwriting data; requires --confirm.")] = "",
-    confirm: Annotated[str, typer.Option(help="The confirmation phrase from the plan.")] = "",
+    approve: Approve = "",
+    confirm: Confirm = "",
+    finish: Annotated[bool, typer.Option("--finish", help="Finish a recovery after starting its servers.")] = False,
     as_json: Json = False,
 ) -> None:
     r"""Recover several stores from backups after a disaster.
@@ -128,32 +137,53 @@ def recover(
 
     A destination is a directory for postgresql, application_data and configuration, and the URL of a running server
     or env:NAME for mongodb, redis and lake. A logical backup of postgresql needs the URL of an empty database.
-    `lake=in-place` repairs the configured buckets. If the destinations are the configured stores, it starts the
-    embedded PostgreSQL and ends by reconciling. See docs/runbooks/restore.md.
+    `lake=in-place` repairs the configured buckets.
+
+    A recovery ends by reconciling the stores, starting a new heartbeat chain and taking full backups. Unless PostgreSQL
+    is embedded, start it yourself, and then run this with --finish. See docs/runbooks/restore.md.
 
     Examples:
         tiering recover --to latest \
             --into postgresql=/srv/pg --into redis=env:NEW_REDIS_URL
+        tiering recover --finish
         tiering recover --to 2026-11-22T09:41Z \
             --into postgresql=.stack/postgres --into lake=in-place
     """
     from tiering.erasure.api import reapply_erasures
-    from tiering.recovery import api
+    from tiering.recovery import api, finish_configured_stores
+
+    if finish:
+        if to or into or timeline or cluster:
+            raise typer.BadParameter("--finish takes no target and no destinations")
+        outcome = finish_configured_stores(actor(), reapply_erasures, output.note)
+        show_outcome(outcome, as_json, must_be_finished=True)
+        return
+    if not to or not into:
+        raise typer.BadParameter("give --to and --into, or --finish")
 
     destinations = dict(item.partition("=")[::2] for item in into)
     plan = api.plan_recovery(to, destinations, timeline, cluster)
     output.note(plan.markdown)
+    require_approval(plan, approve, confirm)
+    show_outcome(api.run_recovery(destinations, plan, approve, actor(), reapply_erasures), as_json)
+
+
+def require_approval(plan: RecoveryPlan, approve: str, confirm: str) -> None:
+    """Raise HeldError if a plan overwrites data without a name and its phrase."""
     if plan.needs_approval and (not approve or not plan.is_confirmed_by(confirm)):
         cause = "a destination has data and overwriting it was not approved"
         raise errors.HeldError("recover", plan.moment, cause, f"Add --approve NAME --confirm {plan.phrase!r}.")
-    outcome = api.run_recovery(destinations, plan, approve, actor(), reapply_erasures)
+
+
+def show_outcome(outcome: RecoveryOutcome, as_json: bool, *, must_be_finished: bool = False) -> None:
+    """Print the outcome of a recovery, and exit unless it is a success."""
     results = outcome.recovered
     rows = [(str(result.store), result.place, result.is_good, result.text) for result in results]
-    table = output.Table("recovered", ["store", "destination", "ok", "detail"], rows)
-    output.emit(outcome, as_json, table, *(reconciled_tables(outcome.reconciled) if outcome.reconciled else ()))
+    tables = [output.Table("recovered", ["store", "destination", "ok", "detail"], rows)] if rows else []
+    output.emit(outcome, as_json, *tables, *(reconciled_tables(outcome.reconciled) if outcome.reconciled else ()))
     for remark in outcome.remarks:
         output.note(remark)
-    if outcome.failures:
+    if outcome.failures or (must_be_finished and outcome.unfinished):
         raise typer.Exit(output.FAILED)
     if outcome.loss:
         raise typer.Exit(output.DIFFERENCES)

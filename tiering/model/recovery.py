@@ -331,11 +331,15 @@ class RecoveryOutcome:
     Attributes:
         reconciled: None if the configured stores were not restored, or could not be reconciled yet.
         notes: what the operator still has to know or do.
+        backups: the ID of the full backup that each source got afterwards.
+        unfinished: why the stores, although reconciled, lack a new backup or heartbeat chain.
     """
 
     recovered: list[Recovered]
     reconciled: Reconciled | None = None
     notes: tuple[str, ...] = ()
+    backups: Mapping[str, str] = field(default_factory=dict, hash=False)
+    unfinished: tuple[str, ...] = ()
 
     @property
     def failures(self) -> list[str]:
@@ -351,8 +355,11 @@ class RecoveryOutcome:
 
     @property
     def remarks(self) -> list[str]:
-        """The result of the reconcile and the notes, one sentence each."""
-        return [*([f"Reconciled: {self.reconciled.summary}."] if self.reconciled else []), *self.notes]
+        """The result of the reconcile, the new backups and the notes, one sentence each."""
+        remarks = [f"Reconciled: {self.reconciled.summary}."] if self.reconciled else []
+        remarks += [f"Backed up {source}: {backup_id}." for source, backup_id in self.backups.items()]
+        remarks += [f"Not finished: {problem} Then run `tiering recover --finish`." for problem in self.unfinished]
+        return [*remarks, *self.notes]
 
 
 @dataclass(frozen=True, slots=True)

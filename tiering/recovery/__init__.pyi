@@ -2,12 +2,15 @@ from . import api as api
 from .baseline import site_of as site_of
 from .baseline import store_if_changed as store_if_changed
 from .baseline import take_baseline as take_baseline
+from .compose import ComposeRecovery as ComposeRecovery
+from .compose import ComposeRequest as ComposeRequest
 from .drill import RecoveryDrill as RecoveryDrill
 from .evidence import last_passed_at as last_passed_at
 from .evidence import newest_by_tier as newest_by_tier
 from .evidence import read_evidence_history as read_evidence_history
 from .evidence import signers_of as signers_of
 from .evidence import verify_evidence_record as verify_evidence_record
+from .finish import finish_configured_stores as finish_configured_stores
 from .heartbeat import HeartbeatService as HeartbeatService
 from .heartbeat import HeartbeatWriter as HeartbeatWriter
 from .heartbeat import open_beat_ledgers as open_beat_ledgers
@@ -17,6 +20,7 @@ from .notify import send_to_url as send_to_url
 from .probes import UNREACHABLE_URL as UNREACHABLE_URL
 from .probes import open_restored_stores as open_restored_stores
 from .probes import run_probe_query as run_probe_query
+from .rebuild.configuration import read_saved_configuration as read_saved_configuration
 from .rebuild.plan import RebuildPlan as RebuildPlan
 from .rebuild.plan import format_point as format_point
 from .rebuild.run import open_machine as open_machine

@@ -253,7 +253,7 @@ def finish_recovery(run: recover.RecoveryRun, at: datetime, actor: str, erase_ag
     """Finish a recovery to `at`. If it cannot reconcile yet, list what the reconcile will apply again."""
     outcome = run.finish(actor, erase_again)
     if outcome.reconciled is None and outcome.notes:
-        return replace(outcome, notes=(*outcome.notes, *_later_holds_and_erasures(at)))
+        return replace(outcome, notes=(*outcome.notes, *list_later_holds_and_erasures(at)))
     return outcome
 
 
@@ -267,7 +267,7 @@ def run_recovery(
         return finish_recovery(run, plan.at, actor, erase_again)
 
 
-def _later_holds_and_erasures(at: datetime) -> list[str]:
+def list_later_holds_and_erasures(at: datetime) -> list[str]:
     """Describe the holds and erasures after a recovery target, which the restored stores lack until the reconcile."""
     settings = load_recovery_settings()
     location = open_backup_location(settings), Keyring(settings.backup_key)

@@ -1,7 +1,7 @@
 """Disaster recovery: restore stores to the destinations that the platform will use, all to one recovery target.
 
 A destination that is not empty is overwritten only after approval with a phrase that names the stores and the time.
-A recovery of the configured stores ends by reconciling them (`return_to_service.py`). See docs/runbooks/restore.md.
+A recovery of the configured stores ends with `finish.py`. See docs/runbooks/restore.md.
 `RecoveryRun` has the stages, which `api.run_recovery` calls for the command, and `flows/drill.py` as tasks.
 """
 
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from tiering import errors
-from tiering.backup import IN_PLACE, RestoreRequest, StoreBackups, hold_lease
+from tiering.backup import IN_PLACE, LakeBackups, RestoreRequest, RestoreResult, StoreBackups, hold_lease
 from tiering.backup.api import backups_for_destination
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle import invalidate_cache
@@ -22,7 +22,7 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
 from tiering.model.text import TimeStyle, format_time, markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.recovery import return_to_service
+from tiering.recovery import finish, return_to_service
 from tiering.recovery.plan.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)
@@ -30,8 +30,9 @@ log = logging.getLogger(__name__)
 LATEST = "latest"
 LEASE = "recovery"
 LEASE_EXPIRES_AFTER = timedelta(seconds=30)
+ARCHIVE_SKEW_MAX = timedelta(minutes=1)
 SCHEMES = {StoreName.MONGODB: ("mongodb://", "mongodb+srv://"), StoreName.REDIS: ("redis://", "rediss://", "unix://")}
-HELD_BACK = "the platform holds back moves, expiry and the sweep until `tiering reconcile` has run"
+HELD_BACK = "the platform holds back moves, expiry and the sweep until `tiering recover --finish` has run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,12 +158,14 @@ def plan_recovery(
             backups.source,
             backups.redact(place),
             backups.describe_contents(place) or "",
-            backups.newest_entry(at if backups.is_logical else None).backup.backup_id,
+            backups.backup_id_for(at, place),
             cluster=backups.cluster,
         )
         for backups, place in pairs
     )
     warnings = list(_warn_of_windows(windows, at))
+    if to == LATEST:
+        warnings += _warn_of_later_writes(windows, at)
     warnings += [markdown(text) for backups, place in pairs for text in backups.check_recovery(at, place)]
     warnings += _warn_of_inventory(sources, steps, at)
     return RecoveryPlan(at, steps, tuple(warnings), timeline=timeline, is_latest=to == LATEST)
@@ -175,6 +178,14 @@ def _warn_of_windows(windows: Sequence[Window], at: datetime) -> Iterator[str]:
             yield f"MongoDB has no oplog, and returns to its backup of {format_time(dump_at, TimeStyle.SECOND)}."
         if window.gap:
             yield f"{window.store}/{window.source}: {window.gap}."
+
+
+def _warn_of_later_writes(windows: Sequence[Window], at: datetime) -> Iterator[str]:
+    """Warn if one store, which may have been lost long ago, makes `latest` cost the writes of another."""
+    for window in windows:
+        if not window.moments and window.ends - at > ARCHIVE_SKEW_MAX:
+            ends = format_time(window.ends, TimeStyle.SECOND)
+            yield f"{window.store}/{window.source} loses its writes until {ends}, unless you recover each store alone."
 
 
 def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[RecoveryStep], at: datetime) -> tuple[str, ...]:
@@ -230,6 +241,9 @@ class RecoveryRun:
             if self._plan.is_side_copy:
                 request = RestoreRequest(at.isoformat(), place, at, self._is_approved, is_side_copy=True)
                 result = backups.restore(request)
+            elif isinstance(backups, LakeBackups) and place == IN_PLACE and self._live and self._live.is_postgres_down:
+                # Without the catalog, single missing objects cannot be found. The reconcile restores those.
+                result = RestoreResult(backups.refill_lost_buckets(self._live.settings, at) or "no bucket is lost")
             else:
                 result = backups.recover(at, place, is_approved=self._is_approved)
             text = str(result)
@@ -258,7 +272,7 @@ class RecoveryRun:
             raise errors.HeldError("recover", source, cause, "Repeat the recovery, or name only this store.")
 
     def finish(self, actor: str, erase_again: return_to_service.EraseAgain) -> RecoveryOutcome:
-        """Reconcile the configured stores if they were restored, and say what remains to be done."""
+        """Reconcile and back up the configured stores if they were restored, and say what remains to be done."""
         return _finish_recovery([self._recovered[source] for source in self._chosen], self._live, actor, erase_again)
 
 
@@ -310,7 +324,7 @@ def _finish_recovery(
     """Reconcile the configured stores if all are restored and running; otherwise say what remains to be done."""
     live_stores = live.stores if live else frozenset()
     is_braked = not live_stores.isdisjoint(return_to_service.RECONCILED_STORES)
-    if live is None or not live_stores or live.is_waiting or not all(result.is_good for result in results):
+    if live is None or not live_stores or not live.is_running or not all(result.is_good for result in results):
         if is_braked:
             return RecoveryOutcome(results, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
         if any(result.is_good and result.store in return_to_service.RECONCILED_STORES for result in results):
@@ -321,12 +335,9 @@ def _finish_recovery(
         with return_to_service.open_configured_stores(live.settings) as stores:
             if live.has_dump:
                 return_to_service.take_over_for_dump(stores, actor)
-                reconciled = return_to_service.resume_service(stores, datetime.now(UTC), actor, erase_again)
-                return RecoveryOutcome(results, reconciled, tuple(return_to_service.reinstall_tables(stores)))
             if is_braked:
-                return RecoveryOutcome(
-                    results, return_to_service.resume_service(stores, datetime.now(UTC), actor, erase_again)
-                )
+                outcome = finish.reconcile_and_back_up(live.settings, stores, actor, erase_again)
+                return replace(outcome, recovered=results)
             invalidate_cache(stores)
     except errors.TieringError as exc:
         note = f"The stores are restored, but {HELD_BACK}" if is_braked else "The cache may have outdated values"

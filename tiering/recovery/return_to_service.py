@@ -23,7 +23,7 @@ from tiering.lifecycle.integrity import declare_divergence, declare_in_bucket
 from tiering.model.backup import StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, open_beat_ledgers
-from tiering.recovery.stores.postgres import absent_standbys
+from tiering.recovery.stores.postgres import absent_standbys, is_unavailable
 from tiering.settings import Settings, load_settings
 from tiering.stores.ledger.columns import known_columns
 from tiering.stores.mongo.server.connection import url_addresses
@@ -48,6 +48,7 @@ class LiveDestinations:
         stack: the directory of the embedded stack whose PostgreSQL is restored, if the recovery can start that server.
         is_waiting: PostgreSQL is restored to a directory that the operator has to start, so no reconcile can run yet.
         has_dump: a logical backup is restored into a configured database, which is empty until then.
+        is_postgres_down: the configured PostgreSQL does not answer, and the recovery will not start it.
     """
 
     settings: Settings
@@ -55,6 +56,12 @@ class LiveDestinations:
     stack: Path | None
     is_waiting: bool
     has_dump: bool = False
+    is_postgres_down: bool = False
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the stores can be reconciled as soon as they are restored."""
+        return not self.is_waiting and not self.is_postgres_down
 
     def pause_lifecycle(self, reason: str) -> None:
         """Hold back the sweep and expiry before a live store is overwritten.
@@ -73,6 +80,8 @@ class LiveDestinations:
                     cause = "the configured database is empty, and does not own the other stores yet"
                     hint = "Recover postgresql alone first, and then the other stores."
                     raise errors.NotOwner("recover", "refused", cause, hint) from exc
+            except errors.NotFound:
+                log.info("the recovery is not recorded in the lake bucket, because that is lost")
             except errors.TieringError as exc:
                 log.warning("the recovery could not be recorded in the lake bucket: %s", exc)
 
@@ -101,7 +110,12 @@ def find_live_destinations(pairs: Sequence[tuple[StoreBackups, str]]) -> LiveDes
     if stack and (stack.parent.name == REGIONS or (stack / REGIONS).exists()):
         stack = None  # only the lease says whether this region may start as the primary
     return LiveDestinations(
-        settings, stores, stack, is_waiting=bool(directories) and stack is None, has_dump=bool(dumps)
+        settings,
+        stores,
+        stack,
+        is_waiting=bool(directories) and stack is None,
+        has_dump=bool(dumps),
+        is_postgres_down=bool(stores) and stack is None and is_unavailable(settings.warm_pg_url),
     )
 
 
@@ -167,8 +181,8 @@ def reinstall_tables(stores: Stores) -> Iterator[str]:
             yield f"{dataset.name} still needs `tiering install`: {exc}"
 
 
-def resume_service(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled:
-    """Reconcile restored stores, and start a new heartbeat chain.
+def reconcile_restored(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled:
+    """Reconcile restored stores.
 
     Raises:
         PermanentError: PostgreSQL's commits would wait for a synchronous standby that is not connected.
@@ -180,15 +194,17 @@ def resume_service(stores: Stores, now: datetime, actor: str, erase_again: Erase
     with stores.warm.transaction("reconcile", "the stores", read_only=True) as connection:
         if names := absent_standbys(connection):
             cause = f"synchronous_standby_names is {names!r}, and no such standby is connected"
-            hint = "Start it, or `tiering stream postgresql` if it is the WAL archiver, then run `tiering reconcile`."
+            hint = "Start it, or `tiering stream postgresql` if it is the archiver, and run `tiering recover --finish`."
             raise errors.PermanentError("reconcile", "the stores", cause, hint)
-    reconciled = run_reconciliation(stores, now, actor, erase_again)
-    _start_new_chain(stores)
-    return reconciled
+    return run_reconciliation(stores, now, actor, erase_again)
 
 
-def _start_new_chain(stores: Stores) -> None:
-    """Start a new heartbeat chain, because a restored store lacks the end of the old one and would fail its drills."""
+def start_new_chain(stores: Stores) -> None:
+    """Start a new heartbeat chain, because a restored store lacks the end of the old one and would fail its drills.
+
+    Raises:
+        LeaseHeld: the heartbeat service is running.
+    """
     ledgers = open_beat_ledgers(stores)
 
     # An installation that has no heartbeats needs no chain.
@@ -196,4 +212,4 @@ def _start_new_chain(stores: Stores) -> None:
         # Entering the writer queues the first heartbeat, and leaving it flushes the queues.
         with suppress(errors.LeaseHeld), HeartbeatLock(stores.hot), HeartbeatWriter(ledgers, new_chain=True):
             return
-        log.warning("the heartbeat service is running; stop it, then run `tiering heartbeat --new-chain --seconds 5`")
+        raise errors.LeaseHeld("start", "a new heartbeat chain", "the heartbeat service is running", "Stop it.")

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -19,7 +17,6 @@ from tiering.backup import (
     LATEST,
     Progress,
     RestoreRequest,
-    WalReceiver,
     confirm_primary,
     contiguous_end,
     open_catalogue,
@@ -45,6 +42,7 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.model.text import plural
 from tiering.recovery import return_to_service
+from tiering.recovery.interim_archiver import archiving_wal
 from tiering.recovery.rebuild import configuration, dump, lake
 from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep, format_point
 from tiering.recovery.rebuild.survey import RebuildMachine, make_plan, require_no_installation
@@ -56,7 +54,6 @@ from tiering.stores.postgres.restore_settings import mark_as_replacement
 log = logging.getLogger(__name__)
 
 PROGRESS_SECONDS = 10.0
-POLL_SECONDS = 0.05
 LEASE_POLL_SECONDS = 5.0
 
 
@@ -309,7 +306,10 @@ class _RebuildRun:
                 machine.report(
                     "lake", f"locked {plural(lock_count, 'object')} by the policy: the backup records no locks"
                 )
-            self.journal.reconciled = reconciled = return_to_service.resume_service(stores, now, actor, erase_again)
+            reconciled = return_to_service.reconcile_restored(stores, now, actor, erase_again)
+            self.journal.reconciled = reconciled
+            with self._recording_problem():
+                return_to_service.start_new_chain(stores)
             if self.journal.plan.is_logical:
                 self.journal.warnings += return_to_service.reinstall_tables(stores)
         self.journal.save(machine.directory)
@@ -325,18 +325,8 @@ class _RebuildRun:
                 yield
                 return
 
-        stop = threading.Event()
-        receiver = WalReceiver(self.machine.catalogue, settings.hot_pg_url, "main", report=log.info)
-        with ThreadPoolExecutor(1, "wal") as pool:
-            future = pool.submit(receiver.run, stop)
-            try:
-                while not (receiver.progress.timeline or receiver.progress.problem or future.done()):
-                    time.sleep(POLL_SECONDS)
-                yield
-            finally:
-                stop.set()
-            with self._recording_problem():
-                future.result()
+        with archiving_wal(self.machine.catalogue, settings.hot_pg_url, "main", self.problems):
+            yield
 
     def back_up(self, settings: Settings) -> None:
         """Take a full backup of every store, because a restore starts a new history. A failure is only recorded."""

@@ -127,7 +127,7 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     """
     machine = _choose_postgres(machine, target)
     sources = {store: current_sources(_newest_ids(machine.restorable_catalogue, store)) for store in StoreName}
-    _require_no_archiver(machine)
+    require_no_archiver(machine.catalogue, machine.report)
     saved = configuration.read_saved_configuration(machine.restorable_catalogue, target, machine.cutoff)
 
     steps = []
@@ -227,26 +227,24 @@ def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> Rebuil
     return machine
 
 
-def _require_no_archiver(machine: RebuildMachine) -> None:
+def require_no_archiver(catalogue: Catalogue, report: Report) -> None:
     """Refuse a backup location that an installation still archives to: the two histories would compete."""
 
     def archive_end() -> tuple[datetime, str] | None:
-        ranges = machine.catalogue.logs(StoreName.POSTGRESQL, "main")
+        ranges = catalogue.logs(StoreName.POSTGRESQL, "main")
         return max(((span.stored_at, span.ends) for span in ranges), default=None)
 
     before = archive_end()
     if before is None or (age := datetime.now(UTC) - before[0]) >= RECENT:
         return
     due_seconds = max(0.0, IDLE_UPLOAD_SECONDS_MAX - max(0.0, age.total_seconds()))
-    machine.report("backups", f"watching for {due_seconds + WATCH_SECONDS:.0f} s that no server still archives here")
+    report("backups", f"watching for {due_seconds + WATCH_SECONDS:.0f} s that no server still archives here")
     deadline = time.monotonic() + due_seconds + WATCH_SECONDS
     while time.monotonic() < deadline:
         time.sleep(WATCH_SECONDS)
         if archive_end() != before:
-            hint = (
-                "Stop that installation first. To rehearse, run `tiering drill`, or rebuild from a copy of the backups."
-            )
-            raise errors.HeldError("rebuild from", "the backup location", "a server is still archiving its WAL", hint)
+            hint = "Stop that installation first. To rehearse, run `tiering drill`, or use a copy of the backups."
+            raise errors.HeldError("recover from", "the backup location", "a server is still archiving its WAL", hint)
 
 
 def _choose_destination(

@@ -1,11 +1,27 @@
-"""Inspect a restored PostgreSQL database. Functions join the caller's transaction."""
+"""Inspect a restored PostgreSQL database. Functions that take a connection join its transaction."""
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
+from pydantic import SecretStr
 
-from tiering.stores.postgres.connection import fetch, fetch_value, identifier
+from tiering import errors
+from tiering.stores.postgres.connection import Postgres, fetch, fetch_value, identifier
+
+
+def is_unavailable(url: SecretStr) -> bool:
+    """Return whether a server is down or still replays WAL. One that refuses the login is neither."""
+    try:
+        with (
+            closing(Postgres(url, "PostgreSQL")) as database,
+            database.transaction("inspect", "PostgreSQL", read_only=True),
+        ):
+            return False
+    except errors.TieringError as exc:
+        return isinstance(exc, errors.StoreUnavailable)
 
 
 def trash_tables(connection: Connection) -> set[str]:

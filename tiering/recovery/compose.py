@@ -1,0 +1,194 @@
+"""Recover the stores of infra/compose.yaml in their volumes. See docs/runbooks/compose.md.
+
+No container may start or stop another, so there are two halves. The service `recover` restores while PostgreSQL is
+down, and `finish-recovery` does the rest during the next `compose up`, before any flow runs. A journal in the scratch
+volume connects them, and lets a repeated command continue with the stores that are still to do.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import datetime
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from tiering import errors
+from tiering.backup import IN_PLACE, addresses_of, open_catalogue, sources_of
+from tiering.model.backup import StoreName
+from tiering.model.recovery import RecoveryOutcome
+from tiering.process.files import replace_file
+from tiering.process.service import Reporter
+from tiering.recovery import api
+from tiering.recovery.finish import finish_configured_stores
+from tiering.recovery.rebuild.survey import require_no_archiver
+from tiering.recovery.recover import RecoveryPlan
+from tiering.recovery.return_to_service import RECONCILED_STORES, EraseAgain
+from tiering.settings import load_recovery_settings, load_settings
+from tiering.stores.owner.ledger import is_listening
+
+RUNBOOK = "docs/runbooks/compose.md"
+NEXT_STEP = "Run `compose up -d`: it starts PostgreSQL, and finishes the recovery before any flow runs."
+
+_SERVERS = {
+    "mongodb/main": "env:TIERING_HOT_MONGO_URL",
+    "redis/main": "env:TIERING_REDIS_URL",
+    "lake/main": IN_PLACE,
+}
+_POSTGRES = "postgresql/main"
+
+
+@dataclass(frozen=True, slots=True)
+class ComposeRequest:
+    """The options of a recovery. No `stores` means the databases and the lake, as far as they have backups."""
+
+    to: str
+    stores: tuple[StoreName, ...] = ()
+    timeline: int | None = None
+    cluster: str = ""
+
+    def __str__(self) -> str:
+        options = [("to", self.to), *(("store", store) for store in self.stores)]
+        options += [("timeline", str(self.timeline or "")), ("cluster", self.cluster)]
+        return " ".join(f"--{name} '{value}'" for name, value in options if value)
+
+
+@dataclass(frozen=True, slots=True)
+class _Journal:
+    """An approved recovery that is not finished. `pending` has the sources that are not restored yet."""
+
+    request: ComposeRequest
+    at: datetime
+    pending: tuple[str, ...]
+
+
+class ComposeRecovery:
+    """The recovery of one Compose project. `data_dir` is where its PostgreSQL volume is mounted."""
+
+    def __init__(self, data_dir: Path, actor: str, report: Reporter) -> None:
+        self._data_dir = data_dir
+        self._actor = actor
+        self._report = report
+        self._settings = load_settings()
+        self._file = (self._settings.scratch_dir or Path()) / "recovery.json"
+        self._journal = TypeAdapter(_Journal).validate_json(self._file.read_bytes()) if self._file.exists() else None
+
+    def continues(self, request: ComposeRequest) -> bool:
+        """Return whether a request repeats the unfinished recovery, which needs no second approval."""
+        return self._journal is not None and self._journal.request == request and bool(self._journal.pending)
+
+    def plan(self, request: ComposeRequest) -> RecoveryPlan:
+        """Plan a recovery, or the rest of an interrupted one. Raises as `recover.plan_recovery`."""
+        if self._journal and self.continues(request):
+            sources = self._journal.pending
+            # `latest` must stay the time of the stores that are restored. The lake alone has no such time.
+            to = self._journal.at.isoformat() if sources != ("lake/main",) else "latest"
+            request = replace(request, to=to) if _POSTGRES in sources else ComposeRequest(to)
+        else:
+            sources = self._choose_sources(request.stores)
+        if _POSTGRES in sources and not self._find_running():
+            # A killed container leaves this file, whose process ID means nothing in another container.
+            (self._data_dir / "postmaster.pid").unlink(missing_ok=True)
+        return api.plan_recovery(request.to, self._destinations(sources), request.timeline, request.cluster)
+
+    def restore(self, request: ComposeRequest, plan: RecoveryPlan, approved_by: str) -> RecoveryOutcome:
+        """Restore the stores of an approved plan.
+
+        Raises:
+            HeldError: this project, or another with the same backup location, is still running.
+        """
+        if running := self._find_running():
+            raise errors.HeldError("recover", plan.moment, f"{running} is still running", "Run `compose down` first.")
+        if any(step.store is StoreName.POSTGRESQL and not step.occupant for step in plan.steps):
+            # Every host has its PostgreSQL at the same address, so ownership cannot reveal that the old one is alive.
+            require_no_archiver(open_catalogue(load_recovery_settings()), lambda _, text: self._report(text))
+
+        sources = tuple(f"{step.store}/{step.source}" for step in plan.steps)
+        journal = _Journal(request, plan.at, sources)
+        if self._journal and self.continues(request):
+            journal = self._journal
+            approved_by = approved_by or "whoever began it"
+        results = []
+        with api.open_recovery(self._destinations(sources), plan, approved_by, self._actor) as run:
+            self._save(journal)
+            for source in run.sources:
+                self._report(f"restoring {source}")
+                results.append(run.restore(source))
+                if not results[-1].is_good:
+                    return RecoveryOutcome(results, notes=(_describe_ways_out(request),))
+                journal = replace(journal, pending=tuple(name for name in journal.pending if name != source))
+                self._save(journal)
+        return RecoveryOutcome(results, notes=(*api.list_later_holds_and_erasures(journal.at), NEXT_STEP))
+
+    def abandon(self) -> RecoveryOutcome:
+        """Accept the stores as an interrupted recovery has left them. They are still reconciled.
+
+        If all are restored, it is the second half that is given up. The high-water marks then hold back the moves.
+        """
+        if self._journal and self._journal.pending:
+            self._save(replace(self._journal, pending=()))
+            return RecoveryOutcome([], notes=(NEXT_STEP,))
+        self._file.unlink(missing_ok=True)
+        return RecoveryOutcome([], notes=("`compose up -d` will start without finishing a recovery.",))
+
+    def finish(self, erase_again: EraseAgain) -> RecoveryOutcome:
+        """Finish the recovery, if there is one.
+
+        Raises:
+            HeldError: it was interrupted, so the stores are not at the same time.
+        """
+        if self._journal is None:
+            return RecoveryOutcome([], notes=("No recovery is unfinished.",))
+        if self._journal.pending:
+            cause = f"it has not restored {', '.join(self._journal.pending)}"
+            raise errors.HeldError("finish", "the recovery", cause, _describe_ways_out(self._journal.request))
+        outcome = finish_configured_stores(self._actor, erase_again, self._report)
+        # Lost rows or a failed backup stop one `compose up`, so that they are noticed, but never the next.
+        self._file.unlink()
+        if outcome.loss or outcome.unfinished:
+            return replace(outcome, notes=(*outcome.notes, "To start nevertheless, repeat `compose up -d`."))
+        return outcome
+
+    def _choose_sources(self, stores: tuple[StoreName, ...]) -> tuple[str, ...]:
+        backed_up = api.backed_up_sources(open_catalogue(load_recovery_settings()), self._settings.scratch_dir)
+        chosen = [backups for backups in backed_up if backups.store in (stores or RECONCILED_STORES)]
+        chosen = [backups for backups in chosen if backups.source in sources_of(self._settings, backups.store)]
+        if missing := set(stores or [StoreName.POSTGRESQL]) - {backups.store for backups in chosen}:
+            hint = "Check the backup location in .env."
+            raise errors.BadArgument("recover", ", ".join(sorted(missing)), "it has no backups", hint)
+
+        is_local = all(address.startswith(("127.0.0.1:", "localhost:")) for address in self._postgres_addresses())
+        if not is_local or not self._data_dir.is_dir():
+            hint = f"Use the service `recover` ({RUNBOOK}), or for servers of your own, docs/runbooks/restore.md."
+            raise errors.BadArgument(
+                "recover", "in Compose", "the volume of the configured PostgreSQL is not here", hint
+            )
+        for backups in chosen:
+            if backups.is_logical or backups.subject not in (_POSTGRES, *_SERVERS):
+                cause = "its backups are logical" if backups.is_logical else "it is not in a volume of Compose"
+                raise errors.BadArgument("recover", backups.subject, cause, f"See the special cases in {RUNBOOK}.")
+        return tuple(backups.subject for backups in chosen)
+
+    def _destinations(self, sources: tuple[str, ...]) -> dict[str, str]:
+        places = _SERVERS | {_POSTGRES: str(self._data_dir)}
+        return {source: places[source] for source in sources}
+
+    def _postgres_addresses(self) -> frozenset[str]:
+        return addresses_of(self._settings.hot_pg_url)
+
+    def _find_running(self) -> str | None:
+        """Name a container that must be down. Ours share the host's network, on which PostgreSQL publishes its port."""
+        if any(map(is_listening, self._postgres_addresses())):
+            return "PostgreSQL"
+        return "the container `services`" if is_listening(self._settings.monitor_listen) else None
+
+    def _save(self, journal: _Journal) -> None:
+        with replace_file(self._file) as file:
+            file.write(TypeAdapter(_Journal).dump_json(journal))
+
+
+def _describe_ways_out(request: ComposeRequest) -> str:
+    return (
+        f"To continue, run `compose down` and `compose run --rm recover {request}`. "
+        "To keep the stores as they are, run `compose run --rm recover --abandon`."
+    )
