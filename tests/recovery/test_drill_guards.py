@@ -1,6 +1,7 @@
 """Each check of a drill fails on the smallest difference that it is meant to find."""
 
 from contextlib import closing
+from dataclasses import replace
 from datetime import timedelta
 from urllib.parse import urlsplit
 
@@ -203,3 +204,43 @@ def test_a_redis_cluster_that_loses_a_slot_fails(tmp_path):
 
             with pytest.raises(errors.VerificationError, match=f"{SLOTS - 1} of {SLOTS} slots"):
                 probes.write_to_redis(secret_url)
+
+
+def chain_from(second, count, chain):
+    """Return a chain that begins this many seconds from NOW."""
+    beats = [first_beat(chain, NOW + second * SECOND)]
+    while len(beats) < count:
+        beats.append(next_beat(beats[-1], beats[-1].at + SECOND))
+    return beats
+
+
+def test_a_point_before_a_recovery_is_compared_with_its_own_chain(run):
+    beats = heartbeats(10)
+    latest = restored_point(run, Pick.LATEST, hot=beats + chain_from(60, 5, "new"))
+
+    restored_point(run, Pick.OLDEST, hot=beats).compare(latest)
+    assert codes(run.defects) == []
+
+    restored_point(run, Pick.OLDEST, hot=[*beats[:5], next_beat(beats[4], NOW)]).compare(latest)
+    assert codes(run.defects) == ["other_history"]
+
+
+@pytest.mark.parametrize(("count", "expected"), [(10, []), (5, ["undershoot"]), (0, ["undershoot"])])
+def test_a_recovered_store_may_lack_only_what_its_recovery_discarded(run, count, expected):
+    old = chain_from(-100, 50, "old")
+    point = restored_point(run, Pick.LATEST, hot=old[:20] + heartbeats(10)[:count], warm=old + heartbeats(10))
+
+    point.compare(point)
+
+    assert codes(run.defects) == expected
+
+
+def test_a_snapshot_from_a_discarded_time_is_named_and_is_no_defect(run):
+    old = chain_from(-100, 50, "old")
+    point = restored_point(run, Pick.LATEST, hot=old[:20] + heartbeats(10), cache=old[30:])
+    point.copies["cache"] = replace(point.copies["cache"], at=old[-1].at)
+
+    point.compare(point)
+
+    assert codes(run.defects) == []
+    assert "cache was not compared" in run.notes[0]

@@ -37,6 +37,7 @@ from .location import warn_about_backup_location as warn_about_backup_location
 from .losses import accept_losses as accept_losses
 from .losses import list_open_losses as list_open_losses
 from .migration import back_up_migrated as back_up_migrated
+from .mongo.backups import find_empty_mongo_sources as find_empty_mongo_sources
 from .mongo.oplog import stream_oplog as stream_oplog
 from .mongo.restore import contiguous_end as contiguous_end
 from .mongo.service import OplogArchiveService as OplogArchiveService
@@ -65,6 +66,7 @@ from .postgres.wal.stream import WalReceiver as WalReceiver
 from .postgres.wal.stream import push_wal_file as push_wal_file
 from .preconditions import require_preconditions as require_preconditions
 from .primary import confirm_primary as confirm_primary
+from .primary import empty_server_error as empty_server_error
 from .redis.take import take_redis_backup as take_redis_backup
 from .retention import RetentionResult as RetentionResult
 from .sources import MAIN as MAIN

@@ -10,9 +10,10 @@ from typing_extensions import override
 
 from tiering.backup.api import backups_to_take
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.mongo.take import ensure_incarnation
+from tiering.backup.mongo.take import AWAITS_RESTORE, ensure_incarnation, is_awaiting_restore
 from tiering.backup.postgres.logical.take import database_urls, find_dump_tools, tiered_datasets
 from tiering.backup.postgres.wal.admit import admit_server
+from tiering.backup.primary import empty_server_error
 from tiering.backup.redis.take import check_slots_stable
 from tiering.backup.stores.mongo.oplog import OplogCursor
 from tiering.backup.stores.postgres.dump_programs import try_dump
@@ -76,7 +77,10 @@ def _try_postgres(settings: Settings, catalogue: Catalogue, source: str, url: Se
 def _try_mongo(catalogue: Catalogue, source: str, url: SecretStr) -> None:
     with MongoServer(url, source) as server:
         if source != PLATFORM and not server.is_standalone():
-            if server.incarnation():  # otherwise this would record one
+            if is_awaiting_restore(catalogue, server, source):
+                raise empty_server_error(StoreName.MONGODB, source)
+            incarnation = server.incarnation()
+            if incarnation and incarnation.name != AWAITS_RESTORE:  # otherwise this would record one
                 ensure_incarnation(catalogue, server, source, datetime.now(UTC))
             with OplogCursor(server, server.oldest_transaction() or server.committed_position()) as cursor:
                 cursor.read_entries(0)

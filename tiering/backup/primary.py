@@ -10,8 +10,9 @@ from contextlib import suppress
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.clusters import clusters_by_incarnation, primary_cluster
-from tiering.errors import AlreadyExists
+from tiering.errors import AlreadyExists, PermanentError
 from tiering.model.backup import Backup, StoreName
+from tiering.stores.owner.plan import RESTORE_RUNBOOK
 
 
 def find_primary(catalogue: Catalogue, store: StoreName, source: str) -> str:
@@ -37,6 +38,21 @@ def confirm_primary(catalogue: Catalogue, store: StoreName, source: str, incarna
     if confirmed != incarnation:
         with suppress(AlreadyExists):
             catalogue.vault.put(f"primary/{store}/{source}/{number + 1:08x}-{incarnation}", b"")
+
+
+def is_confirmed(catalogue: Catalogue, store: StoreName, source: str, incarnation: str) -> bool:
+    """Return whether the last confirmation names an incarnation, which may have no backup yet."""
+    return _read_last_confirmation(catalogue, store, source)[1] == incarnation
+
+
+def empty_server_error(store: StoreName, source: str) -> PermanentError:
+    """Build the error for a new server that lacks the primary's data, as after a lost volume."""
+    cause = "the server is a new one that started without the data of the backups, so it is not archived"
+    hint = (
+        f"If the data was lost, recover it: see {RESTORE_RUNBOOK}. "
+        f"Only if this server now has all the data that you need, run `tiering backup {store} --primary`."
+    )
+    return PermanentError("archive", f"{store}/{source}", cause, hint)
 
 
 def record_primary(catalogue: Catalogue, store: StoreName, source: str) -> None:

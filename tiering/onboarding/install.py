@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -21,6 +22,7 @@ from tiering.lifecycle.schema import (
     survey_subjects,
 )
 from tiering.model import Dataset, Form
+from tiering.model.backup import StoreName
 from tiering.onboarding.buckets import report_new_bucket, require_capable_buckets, survey_buckets, used_buckets
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
@@ -56,6 +58,8 @@ def install_policy(
     if not stores.ownership.survey(buckets).refusal:  # only the owner may probe, and it does so before it claims
         buckets = require_capable_buckets(buckets, stores.ownership.installation_id())
     require_own_stores(stores)
+    if stores.has_mongo and StoreName.MONGODB in backed_up_stores(settings):
+        _warn_of_empty_mongo(settings, warn)
     install_tables(stores, allowed_publications)
     if enables_lock or not survey.is_denied:
         create_buckets(stores, enables_lock=enables_lock)
@@ -86,6 +90,16 @@ def install_policy(
         if problem.effect.is_outstanding:
             warn(f"An erasure cannot search {problem.dataset}: {problem.cause}. {problem.remedy}")
     return installed
+
+
+def _warn_of_empty_mongo(settings: Settings, warn: Callable[[str], None]) -> None:
+    """Name a lost MongoDB. It is no failure, so that containers still start PostgreSQL's archiver."""
+    from tiering.backup import empty_server_error, find_empty_mongo_sources, open_catalogue  # imports MongoDB's driver
+
+    with suppress(errors.SettingsError):  # there is no vault yet
+        for source in find_empty_mongo_sources(settings, open_catalogue(settings)):
+            error = empty_server_error(StoreName.MONGODB, source)
+            warn(f"{error.subject}: {error.cause}. {error.hint}")
 
 
 def _warn_of_validator(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:

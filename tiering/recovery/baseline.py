@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup import Vault, database_of, open_vault
+from tiering.backup import Catalogue, Vault, database_of, find_empty_mongo_sources, open_vault
 from tiering.model.backup import StoreName
 from tiering.policy.parser import parse_policies
 from tiering.policy.recovery import find_objectives
@@ -134,7 +134,10 @@ def update_baseline(*, recount: bool = False) -> bool:
     known_rows = last.probe_rows if last else {}
     with open_stores(settings, parse_policies(text, str(settings.policies))) as stores:
         baseline = take_baseline(stores, site, datetime.now(UTC), None if recount else known_rows)
-    return not _is_same(baseline, last) and store_if_changed(vault, baseline)
+    # Drills would expect nothing of a restore if they compared it with an empty server.
+    if _is_same(baseline, last) or find_empty_mongo_sources(settings, Catalogue(vault)):
+        return False
+    return store_if_changed(vault, baseline)
 
 
 def site_of(settings: Settings, policies: str) -> dict[str, str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import pairwise
 
 from tiering import errors
 from tiering.backup import RestoredStore, StoreBackups
@@ -58,16 +59,11 @@ def find_last_good(
         if not in_window:
             cause = "there is no heartbeat in the recovery window"
             raise errors.NotFound("search", "last good point", cause, "Is `tiering heartbeat` running?")
-        if check:
-            first_bad = None
-        elif len(in_window) == 1:
-            first_bad = in_window[0]
-        else:  # never the oldest beat, so that there is a good point to find
-            first_bad = in_window[1 + seeded_index(seed, "corruption", len(in_window) - 1)]
+        first_bad = None if check else _choose_first_bad(in_window, seed)
         verdicts = {len(in_window) - 1: _is_data_good(backups, restored, site, check, first_bad)}
 
     while (index := next_candidate(len(in_window), verdicts)) is not None:
-        with backups.restore_to_scratch(_time_before_next_beat(in_window, index)) as restored:
+        with backups.restore_to_scratch(_time_before_next_beat(in_window, index, window)) as restored:
             verdicts[index] = _is_data_good(backups, restored, site, check, first_bad)
 
     good_index = last_good_index(verdicts)
@@ -80,7 +76,13 @@ def find_last_good(
     text = f"last good heartbeat {in_window[good_index].seq} among {candidates}, found with {restore_count}"
     if first_bad is not None:
         text += f"; corruption was assumed from heartbeat {first_bad.seq} on"
-    return SearchResult(_time_before_next_beat(in_window, good_index), in_window[good_index + 1].at, text)
+    return SearchResult(_time_before_next_beat(in_window, good_index, window), in_window[good_index + 1].at, text)
+
+
+def _choose_first_bad(beats: list[Beat], seed: int) -> Beat:
+    """Choose a beat that directly follows a good one. A recovery's downtime before it would count as lost data."""
+    followers = [beat for good, beat in pairwise(beats) if (beat.chain, beat.seq) == (good.chain, good.seq + 1)]
+    return followers[seeded_index(seed, "corruption", len(followers))] if followers else beats[-1]
 
 
 def _search_snapshots(backups: StoreBackups, window: Window, latest: datetime, check: Check | None) -> SearchResult:
@@ -112,8 +114,10 @@ def _is_data_good(
     return not validate_chain(backups.store, beats).problem and first_bad is not None and beats[-1].at < first_bad.at
 
 
-def _time_before_next_beat(beats: list[Beat], index: int) -> datetime:
-    """Return the last time at which this heartbeat was the newest one."""
+def _time_before_next_beat(beats: list[Beat], index: int, window: Window) -> datetime:
+    """Return the last recoverable time at which this heartbeat was the newest one."""
     if index + 1 == len(beats):
         return beats[index].at
-    return max(beats[index].at, beats[index + 1].at - timedelta(milliseconds=1))
+    at = beats[index].at
+    later_holes = [begins for begins, _ in window.holes if begins >= at]
+    return max(at, min([beats[index + 1].at - timedelta(milliseconds=1), *later_holes]))

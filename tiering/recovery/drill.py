@@ -146,7 +146,8 @@ class RecoveryDrill:
         with self._enter_stage() as defects:
             if not self._restored_point(point).copies:
                 return NOT_RESTORED
-            common = self._restored_point(point).compare(self._restored[Pick.LATEST])
+            windows = [window for _, window in self._windows]
+            common = self._restored_point(point).compare(self._restored[Pick.LATEST], windows)
         return StageOutcome(f"all agree up to heartbeat {common.seq:,}" if common else "", tuple(defects))
 
     def probe(self, component: str) -> StageOutcome:
@@ -358,7 +359,9 @@ def _find_last_good_time(
         return latest
     with run.phase("search", "last good point"):
         backups = next(backups for backups, window in pairs if window is search_window)
-        window = replace(search_window, begins=drill.earliest_common_time([window for _, window in pairs]))
+        windows = [window for _, window in pairs]
+        holes = tuple(hole for window in windows for hole in window.holes)
+        window = replace(search_window, begins=drill.earliest_common_time(windows), holes=holes)
         site = baseline.read_newest(run.kit.vault).site
         result = find_last_good(backups, window, latest, site, run.seed, check)
         run.notes.append(result.text)

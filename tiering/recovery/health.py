@@ -5,11 +5,24 @@ from __future__ import annotations
 from contextlib import closing
 
 from tiering import errors
-from tiering.backup import IN_PLACE, StoreBackups, buckets_of, find_lost_buckets, read_inventory, sources_of
+from tiering.backup import (
+    IN_PLACE,
+    StoreBackups,
+    buckets_of,
+    find_empty_mongo_sources,
+    find_lost_buckets,
+    read_inventory,
+    sources_of,
+)
 from tiering.model.backup import StoreName
 from tiering.recovery.plan.destinations import SourceHealth, SourceStatus
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, fetch
+
+# A running heartbeat service creates its table in an empty server too.
+_IS_IN_USE = """
+    SELECT to_regnamespace('tiering') IS NOT NULL
+       AND EXISTS (SELECT FROM pg_stat_user_tables WHERE (schemaname, relname) <> ('tiering', 'heartbeat'))"""
 
 
 def inspect_source(settings: Settings | None, backups: StoreBackups) -> SourceStatus:
@@ -39,7 +52,9 @@ def _has_data(settings: Settings, backups: StoreBackups) -> bool:
                 closing(Postgres(url, backups.subject)) as database,
                 database.transaction("inspect", backups.subject, read_only=True) as connection,
             ):
-                return bool(fetch(connection, "SELECT to_regnamespace('tiering') IS NOT NULL")[0][0])
+                return bool(fetch(connection, _IS_IN_USE)[0][0])
+        case StoreName.MONGODB if backups.source in find_empty_mongo_sources(settings, backups.catalogue):
+            return False
         case StoreName.MONGODB | StoreName.REDIS:
             return bool(backups.describe_contents(url.get_secret_value()))
         case StoreName.LAKE:

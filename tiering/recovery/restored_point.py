@@ -11,9 +11,9 @@ from typing import cast
 
 from tiering import errors
 from tiering.backup import RestoredStore, StoreBackups
-from tiering.backup.plan import common_beat, validate_chain
+from tiering.backup.plan import common_beat, find_chain_breaks, find_foreign_beat, validate_chain
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
+from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint, Window
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.recovery import baseline
 from tiering.recovery.baseline import PrimaryBaseline
@@ -30,6 +30,8 @@ LAG_BEATS = 2
 
 LOST_OBJECT_CODES = ("lost_table", "lost_role", "lost_grant", "missing_extension")
 """The defects of a restore that can make a server reject a correct query."""
+
+Intervals = Sequence[tuple[datetime, datetime]]
 
 
 class RestoredPoint:
@@ -107,22 +109,26 @@ class RestoredPoint:
                 if verdict.last is not None:
                     self._record_restored_until(copy, verdict.last.at)
 
-    def compare(self, latest: RestoredPoint) -> Beat | None:
+    def compare(self, latest: RestoredPoint, windows: Sequence[Window] = ()) -> Beat | None:
         """Check the verified sources against the target, each other and the latest restore; return `common`."""
         run = self._run
         chains = dict(sorted(self.chains.items()))
-        _verify_target(run, self.copies, chains, self._point.at)
+        # Each record of a recovery is incomplete: heartbeats are kept for two days, and snapshots have no timelines.
+        discarded = {source: find_chain_breaks(latest.chains.get(source, ())) for source in chains}
+        for window in windows:
+            discarded.setdefault(f"{window.store}/{window.source}", []).extend(window.abandoned)
+
+        _verify_target(run, self.copies, chains, self._point.at, discarded)
         if chains:
-            self.common, problem = common_beat(chains)
+            self.common, problem = common_beat(_select_comparable(run, chains, discarded))
             if problem:
                 run.add_defect("no_common_point", " and ".join(chains), problem)
         if self._is_latest:
             return self.common
 
         for source, beats in chains.items():
-            expected = {beat.seq: beat for beat in latest.chains.get(source, ())}
-            if mismatches := [beat.seq for beat in beats if expected.get(beat.seq, beat) != beat]:
-                run.add_defect("other_history", source, f"heartbeat {mismatches[0]} differs from the latest restore")
+            if foreign := find_foreign_beat(beats, latest.chains.get(source, ())):
+                run.add_defect("other_history", source, f"heartbeat {foreign.seq} differs from the latest restore")
 
         name = f"{self._point.pick} point"
         moment = format_time(self._point.at, TimeStyle.SECOND)
@@ -188,14 +194,35 @@ class RestoredPoint:
         return self._platform
 
 
+def _is_within(beat: Beat, intervals: Intervals) -> bool:
+    return any(begins < beat.at < ends for begins, ends in intervals)
+
+
+def _select_comparable(
+    run: DrillRun, chains: Mapping[str, list[Beat]], discarded: Mapping[str, Intervals]
+) -> Mapping[str, list[Beat]]:
+    """Leave out a store whose heartbeats the recovery of another has all discarded, such as a snapshot of Redis."""
+    comparable = dict(chains)
+    for source, beats in chains.items():
+        intervals = [interval for other in comparable if other != source for interval in discarded[other]]
+        if beats and all(_is_within(beat, intervals) for beat in beats):
+            del comparable[source]
+            run.notes.append(f"{source} was not compared with the other stores: a recovery has discarded that time")
+    return comparable
+
+
 def _verify_target(
-    run: DrillRun, copies: Mapping[str, RestoredStore], chains: Mapping[str, list[Beat]], at: datetime
+    run: DrillRun,
+    copies: Mapping[str, RestoredStore],
+    chains: Mapping[str, list[Beat]],
+    at: datetime,
+    discarded: Mapping[str, Intervals],
 ) -> None:
     """Check that each store was restored exactly to the target: nothing after it, and nothing missing before it.
 
-    The expected heartbeats are those of the store that reaches furthest.
+    The expected heartbeats are those of the store that reaches furthest, except in the times that were `discarded`.
     """
-    all_beats = {beat.seq: beat for beats in chains.values() for beat in beats}
+    all_beats = {beat for beats in chains.values() for beat in beats}
     for source, beats in chains.items():
         if not beats:
             continue
@@ -204,9 +231,10 @@ def _verify_target(
         if beats[-1].at > max(at, cast(datetime, copy.facts.get("ended_at", at))):
             seconds = (beats[-1].at - at).total_seconds()
             run.add_defect("overshoot", source, f"it has a write {seconds:.3f} s after the target {at.isoformat()}")
-        due_seq = max((beat.seq for beat in all_beats.values() if beat.at <= copy.at), default=0)
-        if due_seq - beats[-1].seq > LAG_BEATS and copy.at <= at:
-            text = f"it ends {due_seq - beats[-1].seq} heartbeats before the target {copy.at.isoformat()}"
+        due = [beat for beat in all_beats if beats[-1].at < beat.at <= copy.at]
+        missing = [beat for beat in due if not _is_within(beat, discarded[source])]
+        if len(missing) > LAG_BEATS and copy.at <= at:
+            text = f"it ends {len(missing)} heartbeats before the target {copy.at.isoformat()}"
             run.add_defect("undershoot", source, text)
 
 

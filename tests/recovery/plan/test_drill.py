@@ -154,3 +154,16 @@ def test_a_backup_is_stale_when_the_next_one_is_overdue() -> None:
     hour = timedelta(hours=1)
     assert drills.overdue_duration(NOON - day, day, NOON, hour) is None
     assert drills.overdue_duration(NOON - day - 3 * hour, day, NOON, hour) == 2 * hour
+
+
+def test_the_random_point_is_drawn_evenly_from_outside_the_holes() -> None:
+    hours = [NOON + timedelta(hours=hour) for hour in range(12)]
+    windows = [
+        Window(StoreName.POSTGRESQL, "main", hours[0], hours[11], holes=((hours[1], hours[8]),)),
+        Window(StoreName.MONGODB, "main", hours[0], hours[11], holes=((hours[2], hours[3]), (hours[5], hours[10]))),
+    ]
+
+    times = {drills.choose_points(windows, seed)[1].at for seed in range(100)}
+
+    assert len(times) == 100
+    assert {at.hour for at in times} == {hours[0].hour, hours[10].hour}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from pydantic import SecretStr
 from typing_extensions import override
 
-from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.mongo import replacement, standalone
 from tiering.backup.mongo.ranges import merge_horizon
@@ -22,8 +22,10 @@ from tiering.backup.mongo.restore import OplogTarget, RestoredServer, contiguous
 from tiering.backup.mongo.standalone import is_standalone
 from tiering.backup.mongo.take import (
     DumpedCollection,
+    assign_incarnation,
     collections_of,
     ensure_incarnation,
+    is_awaiting_restore,
     take_mongo_backup,
     time_series_of,
 )
@@ -33,11 +35,12 @@ from tiering.backup.plan.heartbeat import validate_chain
 from tiering.backup.plan.timelines import EARLIEST, NEVER, Timelines
 from tiering.backup.primary import confirm_primary
 from tiering.backup.source_inventory import compare_with_source
+from tiering.backup.sources import sources_of
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.expiry import RESUME_TTL
 from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_restore_phase
 from tiering.embedded import scratch_mongo
-from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
+from tiering.errors import FingerprintMismatch, PermanentError, TieringError, Unsupported
 from tiering.hooks.loader import load_platform
 from tiering.model.backup import PLATFORM, Backup, BackupKind, BackupState, LogRange, StoreName
 from tiering.model.recovery import Beat, Defect, Window
@@ -288,6 +291,7 @@ class MongoBackups(StoreBackups):
                 primary = replace(incarnation, is_side_copy=False)
                 server.record_incarnation(primary, note="it replaced the primary", now=datetime.now(UTC))
             if self.source != PLATFORM and not server.is_standalone():
+                assign_incarnation(server, datetime.now(UTC))
                 name = ensure_incarnation(self.catalogue, server, self.source, datetime.now(UTC)).name
                 confirm_primary(self.catalogue, self.store, self.source, name)
 
@@ -311,6 +315,16 @@ class MongoBackups(StoreBackups):
         is_late = now - stored_at > max_lag * LAG_FACTOR
         problems = [f"nothing has been archived since {format_time(stored_at, TimeStyle.SECOND)}"] if is_late else []
         return _describe_first_gap(newest, logs) + problems
+
+
+def find_empty_mongo_sources(settings: Settings, catalogue: Catalogue) -> list[str]:
+    """List the configured servers that answer, and are new replica sets without the data of their backups."""
+    sources = []
+    for source, url in sources_of(settings, StoreName.MONGODB).items():
+        with suppress(TieringError), MongoServer(url, source) as server:
+            if is_awaiting_restore(catalogue, server, source):
+                sources.append(source)
+    return sources
 
 
 def abort_restore(url: SecretStr, now: datetime) -> str:

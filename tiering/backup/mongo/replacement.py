@@ -11,6 +11,7 @@ from uuid import uuid4
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import with_outcome
+from tiering.backup.mongo.take import AWAITS_RESTORE
 from tiering.backup.stores.mongo.expiry import enable_ttl
 from tiering.backup.stores.mongo.namespaces import read_free_bytes
 from tiering.backup.stores.mongo.staging import (
@@ -140,8 +141,8 @@ def incarnation_after_abort(catalogue: Catalogue, server: MongoServer, source: s
     The incarnation is new even though the data is the old one, because no replay may pass through a swap.
     """
     current = server.incarnation()
-    if current is None:
-        return None
+    if current is None or current.name == AWAITS_RESTORE:
+        return current
     fork = current.fork
     if any(backup.incarnation == current.name for backup in catalogue.backups(StoreName.MONGODB, source)):
         position = "" if server.is_standalone() else str(server.committed_position())

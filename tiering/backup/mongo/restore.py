@@ -21,7 +21,7 @@ from tiering.backup.interface import LATEST
 from tiering.backup.mongo import replacement
 from tiering.backup.mongo.ranges import find_successor, range_contains, read_range
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import collections_of, time_series_of
+from tiering.backup.mongo.take import AWAITS_RESTORE, collections_of, time_series_of
 from tiering.backup.mongo.timelines import consistent_at, read_timelines
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.stores.mongo import layout
@@ -222,10 +222,10 @@ def _build_indexes(replay: OplogReplay, backup: Backup) -> None:
 def _next_incarnation(
     catalogue: Catalogue, server: MongoServer, plan: MongoRestorePlan, is_side_copy: bool
 ) -> OplogHistoryId:
-    # A server that has been backed up as this source is the primary. As a side copy it would get no more backups.
+    # A server that backups of this source have reached is the primary. As a side copy it would get no more of them.
     if is_side_copy and (incarnation := server.incarnation()):
         backups = catalogue.backups(StoreName.MONGODB, plan.backup.source)
-        is_side_copy = all(backup.incarnation != incarnation.name for backup in backups)
+        is_side_copy = incarnation.name not in {AWAITS_RESTORE, *(backup.incarnation for backup in backups)}
     fork = {"parent": plan.backup.incarnation, "position": str(plan.until), "at": plan.until_at.isoformat()}
     return OplogHistoryId(uuid4().hex[:16], is_side_copy=is_side_copy, fork=fork)
 

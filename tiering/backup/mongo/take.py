@@ -25,7 +25,9 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.interface import side_copy_error
 from tiering.backup.mongo.window import OplogWindow
+from tiering.backup.plan.losses import is_content_collection
 from tiering.backup.plan.source_inventory import SourceReading, is_short
+from tiering.backup.primary import empty_server_error
 from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.collection_history import CollectionHistory
@@ -50,6 +52,12 @@ log = logging.getLogger(__name__)
 
 ROUNDS_MAX = 5
 """How often a collection is dumped that keeps being renamed."""
+
+AWAITS_RESTORE = "empty"
+"""The incarnation of a replica set that was found empty in the primary's place. It outlasts applications' writes."""
+
+EMPTY_SHARE = 0.1
+"""A new replica set counts as empty up to this share of the newest backup's documents."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,9 +147,12 @@ def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, n
 
     Raises:
         StoreUnavailable: a restore is writing to the server.
-        PermanentError: the server is a side copy of this source.
+        PermanentError: the server is a side copy of this source, or a new replica set without its data.
     """
-    incarnation = server.incarnation() or server.ensure_incarnation(uuid4().hex[:16], now)
+    if is_awaiting_restore(catalogue, server, source):
+        server.ensure_incarnation(AWAITS_RESTORE, now)
+        raise empty_server_error(StoreName.MONGODB, source)
+    incarnation = assign_incarnation(server, now)
     if incarnation.is_restoring:
         raise restoring_error(server)
     # A side copy may be backed up as a source of its own, but not beside the backups of another incarnation.
@@ -149,6 +160,36 @@ def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, n
     if any(backup.incarnation != incarnation.name for backup in backups):
         raise side_copy_error(StoreName.MONGODB, source)
     return incarnation
+
+
+def assign_incarnation(server: MongoServer, now: datetime) -> OplogHistoryId:
+    """Return a server's incarnation, and give it one if it has none of its own."""
+    name = uuid4().hex[:16]
+    incarnation = server.incarnation() or server.ensure_incarnation(name, now)
+    if incarnation.name == AWAITS_RESTORE:
+        incarnation = OplogHistoryId(name)
+        server.record_incarnation(incarnation, note="accepted without a restore", now=now)
+    return incarnation
+
+
+def is_awaiting_restore(catalogue: Catalogue, server: MongoServer, source: str) -> bool:
+    """Return whether a server is a new replica set that started without the data of the backups. Read-only."""
+    incarnation = server.incarnation()
+    if incarnation and incarnation.name != AWAITS_RESTORE:
+        return False
+    backups = catalogue.backups(StoreName.MONGODB, source)
+    # A standalone server never has an incarnation, and its backups have no `fork`.
+    if not backups or "fork" not in backups[-1].facts or server.is_standalone():
+        return False
+    if incarnation:
+        return True
+    saved = {dump.namespace: dump.count for dump in collections_of(backups[-1])}
+    present = {name: item.amount for name, item in read_collections(server, has_oplog=True).items.items()}
+    return _count_content(present) <= EMPTY_SHARE * _count_content(saved)
+
+
+def _count_content(counts: dict[str, int]) -> int:
+    return sum(count for namespace, count in counts.items() if is_content_collection(split_namespace(namespace)[1]))
 
 
 def restoring_error(server: MongoServer) -> StoreUnavailable:

@@ -2,6 +2,8 @@ from .clusters import ArchivedClusters as ArchivedClusters
 from .dumps import TIMESCALE as TIMESCALE
 from .dumps import DumpedDatabase as DumpedDatabase
 from .heartbeat import common_beat as common_beat
+from .heartbeat import find_chain_breaks as find_chain_breaks
+from .heartbeat import find_foreign_beat as find_foreign_beat
 from .heartbeat import first_beat as first_beat
 from .heartbeat import next_beat as next_beat
 from .heartbeat import plan_resume as plan_resume

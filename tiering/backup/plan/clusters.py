@@ -123,7 +123,8 @@ class ArchivedClusters:
 
     def _ambiguity_error(self, target: str, cause: str) -> NotFound:
         hint = (
-            "Name the cluster with --cluster. If a new cluster has replaced the primary, as after pg_upgrade, "
+            f"Name the cluster with --cluster; after a loss, that is {self._primary.system_id} "
+            "(docs/runbooks/restore.md). Only if a new cluster has the data, as after pg_upgrade, "
             "run `tiering backup postgresql --primary` on it."
         )
         return NotFound("restore", f"{self.subject} to {target}", f"{cause}: {self}", hint)

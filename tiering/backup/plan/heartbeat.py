@@ -4,6 +4,8 @@
 
 A restored chain shows how far the restore reaches (its last beat), whether it is exact (no beat after the target), and
 whether it is complete (no broken link). The newest beat that all stores have is their common recovery point.
+
+A recovery starts a new chain, so `seq` identifies a beat only together with `chain`.
 """
 
 from __future__ import annotations
@@ -11,7 +13,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from itertools import pairwise
 
+from tiering.backup.plan.timelines import Interval
 from tiering.model.recovery import Beat, ChainVerdict
 
 GENESIS = "0" * 64
@@ -69,6 +73,26 @@ def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]
         return None, f"{' and '.join(stores)} share no beat"
     newest = max((by_store[stores[0]][key] for key in shared_keys), key=lambda beat: (beat.at, beat.seq))
     return newest, ""
+
+
+def find_chain_breaks(beats: Sequence[Beat]) -> list[Interval]:
+    """Return the times between a store's chains. A recovery has discarded what the store got then."""
+    return [(earlier.at, later.at) for earlier, later in pairwise(beats) if earlier.chain != later.chain]
+
+
+def find_foreign_beat(beats: Sequence[Beat], history: Sequence[Beat]) -> Beat | None:
+    """Return the first beat that a later restore contradicts: it has another of that number, or another chain then."""
+    by_number = {(beat.chain, beat.seq): beat for beat in history}
+    begins = {beat.chain: beat.at for beat in reversed(history)}
+    ends = {beat.chain: beat.at for beat in history}
+    for beat in beats:
+        if expected := by_number.get((beat.chain, beat.seq)):
+            is_foreign = beat != expected
+        else:
+            is_foreign = any(begins[chain] <= beat.at <= ends[chain] for chain in begins if chain != beat.chain)
+        if is_foreign:
+            return beat
+    return None
 
 
 def plan_resume(beats_by_store: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, dict[str, list[Beat]], str]:

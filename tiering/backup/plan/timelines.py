@@ -129,8 +129,8 @@ class Timelines:
             if self.unconfirmed:
                 cause = f"timeline {self.unconfirmed.name} is of another replica set than the earlier backups: {self}"
                 hint = (
-                    "Name a time, or the timeline with `tiering restore --timeline`. If that server has replaced the "
-                    "primary, run `tiering backup mongodb --primary`."
+                    "Name a time, or the timeline with `tiering restore --timeline` (docs/runbooks/restore.md). "
+                    "Only if that server has the primary's data, run `tiering backup mongodb --primary`."
                 )
                 raise NotFound("restore", f"{self.subject} to latest", cause, hint)
             if self.current is None:

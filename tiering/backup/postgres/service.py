@@ -20,6 +20,8 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.process.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.operators.patroni import Patroni, open_patroni
+from tiering.stores.owner.guard import standalone_guard
+from tiering.stores.owner.plan import VAULT
 
 STANDBY_SLOT_SECONDS = 10.0
 PATRONI_RETRY_SECONDS = 60.0
@@ -44,12 +46,22 @@ class WalArchiveService(Service):
     ) -> None:
         self._report = report
         settings = load_settings()
+        self._settings = settings
         self.source, self._url = choose_source(settings, StoreName.POSTGRESQL, source)
         self._patroni = open_patroni(settings, self.source)
         # The archiver has to report an outage of the bucket at once, whereas a full backup waits it out.
         self._catalogue = open_catalogue(settings)
         self._backup_catalogue = open_catalogue(settings, for_transfer=True)
-        self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report, UploadPace(settings))
+        self._receiver = WalReceiver(
+            self._catalogue,
+            self._url,
+            self.source,
+            slot,
+            name,
+            report,
+            UploadPace(settings),
+            require_owner=self._require_owner,
+        )
         take_full = self._take_full if full else None
         self._watch = ArchiveWatch(
             self._catalogue, self._url, self.source, report=report, take_full=take_full, recent=self._receiver.recent,
@@ -113,7 +125,12 @@ class WalArchiveService(Service):
                         self._report(f"{self.source}: ALARM: {problem}")
                 reported = problems
 
+    def _require_owner(self) -> None:
+        """Ask the database again. The vault's own guard does so only when the claim changes, not the server."""
+        standalone_guard(self._settings, VAULT)(False)
+
     def _take_full(self) -> None:
+        self._require_owner()
         new_backup = take_postgres_backup(
             self._backup_catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC)
         )

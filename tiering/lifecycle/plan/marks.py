@@ -23,7 +23,10 @@ LEDGER = "ledger"
 MARKS_COLLECTION = "tiering_marks"
 
 
-DIVERGENCE_REMEDY = "Run `tiering reconcile`; with `--dry-run` it shows what it would repair."
+DIVERGENCE_REMEDY = (
+    "Run `tiering reconcile`; with `--dry-run` it shows what it would repair. "
+    "If a server has lost its data, recover it first: see docs/runbooks/restore.md."
+)
 
 
 NEW_LEDGER = Divergence(

@@ -96,15 +96,31 @@ def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, 
         ends = hole[0]
     if begins > ends:
         return ()
-    span = int((ends - begins) / timedelta(milliseconds=1))
-    random_at = begins + timedelta(milliseconds=seeded_index(seed, "random point", span + 1))
-    while hole := find_hole(windows, random_at):
-        random_at = hole[1]
+    random_at = _draw_time(windows, begins, ends, seed)
     picks = ((Pick.LATEST, ends), (Pick.RANDOM, random_at), (Pick.OLDEST, begins))
     points: dict[datetime, RecoveryPoint] = {}
     for pick, at in picks:
         points.setdefault(at, RecoveryPoint(pick, at))
     return tuple(points.values())
+
+
+def _draw_time(windows: Sequence[Window], begins: datetime, ends: datetime, seed: int) -> datetime:
+    """Draw evenly from the recoverable times. Moving a time out of a hole would mostly drill a recovery's downtime."""
+    skipped = []
+    reach = begins
+    for hole_begins, hole_ends in sorted(hole for window in windows for hole in window.holes):
+        if reach < hole_ends <= ends:
+            skipped_from = max(hole_begins, reach)
+            skipped.append((hole_begins, hole_ends - skipped_from))
+            reach = hole_ends
+
+    recoverable = ends - begins - sum((length for _, length in skipped), timedelta(0))
+    span_ms = recoverable // timedelta(milliseconds=1)
+    at = begins + timedelta(milliseconds=seeded_index(seed, "random point", span_ms + 1))
+    for hole_begins, length in skipped:
+        if at > hole_begins:
+            at += length
+    return at
 
 
 def find_hole(windows: Sequence[Window], at: datetime) -> tuple[datetime, datetime] | None:

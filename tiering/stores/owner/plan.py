@@ -28,6 +28,7 @@ SETTINGS = {
 }
 
 GUIDE = "docs/guides/copies.md"
+RESTORE_RUNBOOK = "docs/runbooks/restore.md"
 _TAKE_OVER_HINT = "`tiering take-over` shows what that would change"
 _ADDRESSES_MAX = 32
 """A claim keeps this many addresses plus the current ones, because a tunnel may have a new port each time."""
@@ -60,6 +61,10 @@ class DatabaseIdentity:
         is_same_cluster = self.system_id == other.system_id or not (self.system_id and other.system_id)
         return is_same_cluster and (self.name, self.oid) == (other.name, other.oid)
 
+    def has_address_of(self, other: DatabaseIdentity) -> bool:
+        """Return whether one URL has reached both."""
+        return self.name == other.name and not set(self.addresses).isdisjoint(other.addresses)
+
     def is_running_as(self, other: DatabaseIdentity) -> bool:
         """Return whether both were seen on one running server, under one name. The address then does not matter."""
         return self._has_same_cluster(other) and self.started_at == other.started_at
@@ -69,7 +74,7 @@ class DatabaseIdentity:
         # A side copy from `tiering restore` is a copy even at the owner's address.
         if self.is_side_copy and not owner.is_side_copy:
             return False
-        is_in_place = self._has_same_cluster(owner) and not set(self.addresses).isdisjoint(owner.addresses)
+        is_in_place = self._has_same_cluster(owner) and self.has_address_of(owner)
         return is_in_place or self.is_running_as(owner)
 
     def _has_same_cluster(self, other: DatabaseIdentity) -> bool:
@@ -291,7 +296,10 @@ def _refuse_store(ledger: LedgerFacts, own_claim: OwnerClaim | None, store: Stor
         if claim.is_ended:
             return _refuse_ended(store, claim) if store.has_history else None
         is_copy = own_claim is None and (ledger.was_copied or claim.names_lineage_of(ledger.database))
-        return _refuse_copy(ledger, claim.database) if is_copy else _refuse_stranger(store)
+        if is_copy:
+            return _refuse_copy(ledger, claim.database)
+        is_new_in_place = own_claim is None and ledger.database.has_address_of(claim.database)
+        return _refuse_new_in_place(store) if is_new_in_place else _refuse_stranger(store)
 
     if claim.token == own_claim.token:
         return None
@@ -330,7 +338,16 @@ def _refuse_stranger(store: StoreFacts) -> OwnerRefusal:
     else:
         cause = f"{store} has the data of another installation"
     hint = f"Set {SETTINGS[store.name]} to a place of this database's own, or correct the PostgreSQL URLs."
-    return OwnerRefusal(RefusalKind.STRANGER, cause, f"{hint} If that database is lost, see {GUIDE}.")
+    return OwnerRefusal(RefusalKind.STRANGER, cause, f"{hint} If that database is lost, see {RESTORE_RUNBOOK}.")
+
+
+def _refuse_new_in_place(store: StoreFacts) -> OwnerRefusal:
+    cause = f"{_refuse_stranger(store).cause}, and a new database answers at that address"
+    hint = (
+        f"If the data was lost, recover it from backup: see {RESTORE_RUNBOOK}. A data directory is restored "
+        f"while this server is stopped. A second installation needs its own {SETTINGS[store.name]} ({GUIDE})."
+    )
+    return OwnerRefusal(RefusalKind.STRANGER, cause, hint)
 
 
 def _refuse_wrong_lake(store: StoreFacts, own_claim: OwnerClaim) -> OwnerRefusal:

@@ -9,6 +9,7 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import side_copy_error
 from tiering.backup.postgres.wal.archive import NEW_TIMELINE, STORE, LogArchive, store_history
+from tiering.backup.primary import empty_server_error, is_confirmed
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.errors import KeyMissing, NotFound, PermanentError
@@ -22,7 +23,7 @@ def admit_server(catalogue: Catalogue, url: SecretStr, source: str, stream: WalS
     """Identify a server and archive its timeline history file. Return its position and the text of that file.
 
     Raises:
-        PermanentError: it is a side copy of this source, or another server has archived the same timeline.
+        PermanentError: it is a side copy or a new, empty cluster, or another server has archived the same timeline.
     """
     position = stream.identify()
     server = WalServer(url)
@@ -33,20 +34,31 @@ def admit_server(catalogue: Catalogue, url: SecretStr, source: str, stream: WalS
         if any(span.timeline < position.timeline for span in archived_ranges):
             raise side_copy_error(STORE, source)
 
+    recent_ranges = catalogue.logs_from(
+        *archive_key, position.timeline, lsn_text(max(0, position.flushed - _RECENT_BYTES))
+    )
+    if not recent_ranges and _is_new_cluster(catalogue, source, position) and not server.has_application_rows():
+        raise empty_server_error(STORE, source)
+
     history = stream.history(position.timeline) if position.timeline > 1 else ""
     if history:
         store_history(catalogue, source, position.system_id, position.timeline, history)
 
     # A clone, or a server that was rolled back to a disk snapshot, keeps the system identifier and the timeline. Only
     # the bytes of its WAL reveal it.
-    recent_ranges = catalogue.logs_from(
-        *archive_key, position.timeline, lsn_text(max(0, position.flushed - _RECENT_BYTES))
-    )
     if ends := max((lsn_number(span.ends) for span in recent_ranges), default=0):
         # If the server has recycled the segment, or the key is lost, there is nothing to compare.
         with suppress(NotFound, KeyMissing):
             _compare_last_segment(catalogue, url, source, position, min(ends, position.flushed))
     return position, history
+
+
+def _is_new_cluster(catalogue: Catalogue, source: str, position: ServerPosition) -> bool:
+    """Return whether the backups are all of other clusters, and nobody has confirmed this one."""
+    system_ids = {backup.incarnation for backup in catalogue.backups(STORE, source) if backup.incarnation}
+    if not system_ids or position.system_id in system_ids:
+        return False
+    return not is_confirmed(catalogue, STORE, source, position.system_id)
 
 
 def _compare_last_segment(

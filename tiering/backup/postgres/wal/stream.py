@@ -86,6 +86,7 @@ class WalReceiver:
     The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing.
     `application_name` identifies the receiver in synchronous_standby_names, and `report` receives gaps and
     reconnections. Without heartbeats, an empty commit every `MARK_SECONDS` advances the latest recoverable time.
+    `require_owner` is called whenever another cluster answers, before anything of it is stored.
     """
 
     catalogue: Catalogue
@@ -95,6 +96,7 @@ class WalReceiver:
     application_name: str = APPLICATION_NAME
     report: Reporter = log.warning
     pace: UploadPace = field(default_factory=UploadPace)
+    require_owner: Callable[[], None] = field(default=lambda: None, kw_only=True)
     progress: ReceiverProgress = field(default_factory=ReceiverProgress, init=False)
     incarnation: str = field(default="", init=False)
     recent: RecentRanges = field(default_factory=RecentRanges, init=False)
@@ -129,6 +131,8 @@ class WalReceiver:
     def _stream(self, stop: threading.Event) -> None:
         stream = WalStream(self.url, self.application_name)
         try:
+            if stream.identify().system_id != self.incarnation:
+                self.require_owner()
             position, history = admit_server(self.catalogue, self.url, self.source, stream)
             self.incarnation = position.system_id
             for timeline, begins, ends in self._plan_ranges(position, history):

@@ -154,6 +154,15 @@ class WalServer:
         """Return whether the server was restored to run beside the primary."""
         return bool(self._query("read settings of", f"SELECT current_setting('{SIDE_COPY}', true)") == "on")
 
+    def has_application_rows(self) -> bool:
+        """Return whether the URL's database has a table with data, other than ours and those of extensions."""
+        query = """
+            SELECT EXISTS (
+                SELECT FROM pg_stat_user_tables WHERE schemaname <> 'tiering' AND pg_relation_size(relid) > 0
+                AND relid NOT IN (
+                    SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e'))"""
+        return bool(self._query("inspect", query))
+
     def end_isolation(self) -> None:
         """Give a side copy the original server's settings back. The user must be a superuser."""
         if not self.is_side_copy():
