@@ -22,6 +22,7 @@ from deployments import definitions, merge
 from deployments.changes import CHANGED, CONFLICT, CREATED, DeployPlan, ServerChange, ServerSurvey
 from deployments.derive import derive
 from deployments.ownership import InstallationIdentity, choose_pool
+from deployments.pauses import PauseKeeper
 from deployments.runs import reconcile, reconcile_worker
 from tiering import errors
 from tiering.config.prefect_api import BLOCK, TAG, Entry, PrefectServer, is_reference, read_mark
@@ -245,9 +246,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         with closing(require_prefect_server()) as server:
             server.check()
+            pauses = PauseKeeper(lambda text: print(one_line(text)))
+            pauses.sync(server)  # a deploy writes back the states that it has read
             result = deploy(
                 server, options.pool, take_over=options.take_over, forward=options.forward, reset=options.reset
             )
+            pauses.sync(server)  # for the deployments that a restored database lacked
             if options.reconcile:
                 print(f"flow runs left by a dead worker: {reconcile(server, result.pool)}", file=sys.stderr)
             for worker in options.dead_worker:

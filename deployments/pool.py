@@ -1,7 +1,7 @@
 """`python -m deployments.pool`: wait until `deployments.apply` has created the work pool, and print its name.
 
 A container's worker may start before the installation job. It must neither create the pool, which would then not be
-ours, nor poll another project's pool `local`.
+ours, nor poll another project's pool `local`. After a recovery, it must not take the runs of paused deployments.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 
 from deployments.ownership import choose_pool
+from deployments.pauses import PauseKeeper
 from deployments.runtime.restart import log_to_stderr
 from tiering.errors import NotFound, TieringError
 from tiering.settings import read_variables, require_prefect_server
@@ -45,5 +46,6 @@ def wait_for_pool() -> str:
 if __name__ == "__main__":
     try:
         print(wait_for_pool())
+        PauseKeeper(log_to_stderr).sync(require_prefect_server())
     except TieringError as exc:
         raise SystemExit(str(exc)) from None

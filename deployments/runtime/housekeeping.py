@@ -1,24 +1,27 @@
-"""The background service `housekeeping`: rotates logs, and removes what killed processes have left."""
+"""The background service `housekeeping`: rotates logs, saves pauses, and removes what killed processes have left."""
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 from typing_extensions import override
 
+from deployments.pauses import PauseKeeper
 from deployments.runs import current_server
 from deployments.runtime.logs import rotate_logs
 from deployments.runtime.lost_runs import LostRuns
 from tiering.embedded import configured_scratch_dir, remove_abandoned
-from tiering.errors import TieringError
+from tiering.errors import SettingsError, TieringError
 from tiering.process.service import Reporter, Service
 from tiering.settings import read_variables
 
 EVERY_SECONDS = 120.0
+PAUSES_SECONDS = 30.0
 
 
 class Housekeeping(Service):
@@ -27,12 +30,22 @@ class Housekeeping(Service):
     def __init__(self, log: Reporter) -> None:
         self._log = log
         self._lost_runs = LostRuns()
+        self._pauses = PauseKeeper(log)
         self._action_count = 0
 
     @override
     def run(self, stop: threading.Event) -> None:
-        while not stop.wait(EVERY_SECONDS):
-            self.run_chores()
+        chores_at = time.monotonic() + EVERY_SECONDS
+        while not stop.wait(PAUSES_SECONDS):
+            self._sync_pauses()
+            if time.monotonic() >= chores_at:
+                self.run_chores()
+                chores_at = time.monotonic() + EVERY_SECONDS
+        self._sync_pauses()  # people pause a deployment, and at once stop everything for the recovery
+
+    def _sync_pauses(self) -> None:
+        with suppress(SettingsError), closing(current_server()) as server:  # the chores report a missing address
+            self._pauses.sync(server)
 
     def run_chores(self) -> None:
         """Run each chore once, and log what it has done."""

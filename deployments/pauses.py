@@ -1,0 +1,179 @@
+"""Keep what a person has paused in Prefect paused when Prefect's database is restored to an earlier time.
+
+That database is usually in the PostgreSQL that we recover. So each change of the pauses is saved in the vault under
+a new number, which a Prefect variable repeats. If the variable is behind the vault, the database has been restored,
+by whichever tool, and the saved pauses are applied again. Nothing is ever resumed.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from urllib.parse import quote
+
+from tiering import errors
+from tiering.backup import Vault, api, open_vault
+from tiering.config.prefect_api import TAG, Entry, PrefectServer
+from tiering.settings import Settings, load_settings
+
+VARIABLE = "tiering_pauses"
+PREFIX = "pauses/"
+
+
+@dataclass(frozen=True)
+class PauseSwitch:
+    """A deployment, schedule, work pool or work queue. A PATCH of `path` with `pause_body` pauses it."""
+
+    is_paused: bool
+    path: str
+    pause_body: Entry
+    deployment_id: str = ""
+    schedule_id: str = ""
+
+
+@dataclass(frozen=True)
+class SavedPauses:
+    """Names of switches. The `awaited` ones were paused, but the restored database lacks them until the next deploy."""
+
+    paused: frozenset[str] = frozenset()
+    awaited: frozenset[str] = frozenset()
+
+
+class PauseKeeper:
+    """Saves and restores the pauses. It uses the vault only when Prefect has changed since its last call."""
+
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+        self._last_seen: tuple[int, dict[str, PauseSwitch]] | None = None
+        self._last_error = ""
+
+    def sync(self, server: PrefectServer) -> None:
+        """Pause what a restore has resumed, and save what has changed. A failure is reported, not raised."""
+        try:
+            if settings := _load_backup_settings():
+                self._sync(server, settings)
+            self._last_error = ""
+        except errors.TieringError as exc:
+            if str(exc) != self._last_error:
+                self._report(f"Pauses were not compared with the backups; after a recovery, check them. {exc}")
+            self._last_error = str(exc)
+
+    def _sync(self, server: PrefectServer, settings: Settings) -> None:
+        # The number is read first and written last, so a process that sees the newest one also sees its pauses.
+        server_number = _read_number(server)
+        switches = read_switches(server)
+        if not switches or (server_number, switches) == self._last_seen:
+            return
+        vault = open_vault(settings)
+        records = _list_records(vault)
+        number = int(records[-1].removeprefix(PREFIX)) if records else 0
+        is_restored = server_number < number
+        saved = _read_record(vault, records[-1]) if records else SavedPauses()
+
+        due: frozenset[str] = frozenset()
+        if saved is not None:
+            due = saved.awaited | saved.paused if is_restored else saved.awaited
+        elif is_restored:
+            self._report("Prefect's database was restored, and the saved pauses cannot be decrypted: pause them again.")
+        for name in sorted(due.intersection(switches)):
+            _pause(server, switches[name])
+            if not switches[name].is_paused:
+                self._report(f"paused the {name} again: it was paused before the recovery")
+
+        paused = frozenset(name for name, switch in switches.items() if switch.is_paused or name in due)
+        current = SavedPauses(paused, due.difference(switches))
+        if current != saved:
+            number = max(number, server_number) + 1
+            document = {"paused": sorted(current.paused), "awaited": sorted(current.awaited)}
+            try:
+                vault.put(f"{PREFIX}{number:010d}", json.dumps(document).encode())
+            except errors.AlreadyExists:  # another process is doing the same
+                return
+        if number > server_number:
+            _write_number(server, number)
+        elif not due.intersection(switches):
+            self._last_seen = (server_number, switches)
+        if current != saved and records[:-1]:  # another process may be reading the last one
+            vault.discard(records[:-1])
+
+
+def read_switches(server: PrefectServer) -> dict[str, PauseSwitch]:
+    """Read our deployments and their schedules, pools and queues, by names that outlast a new deploy."""
+    switches = {}
+    queues = set()
+    for name, deployment in server.own_deployments_by_name().items():
+        path = f"/deployments/{deployment['id']}"
+        switches[f"deployment {name}"] = PauseSwitch(deployment["paused"], path, {"paused": True}, deployment["id"])
+        for schedule in deployment["schedules"]:
+            schedule_path = f"{path}/schedules/{schedule['id']}"
+            switches[f"schedule {schedule['slug'] or schedule['id']} of {name}"] = PauseSwitch(
+                not schedule["active"], schedule_path, {"active": False}, deployment["id"], schedule["id"]
+            )
+        if deployment["work_pool_name"]:
+            queues.add((deployment["work_pool_name"], deployment["work_queue_name"]))
+
+    paths = {}
+    for pool, queue in queues:
+        paths[f"work pool {pool}"] = f"/work_pools/{quote(pool)}"
+        paths[f"work queue {queue} of {pool}"] = f"/work_pools/{quote(pool)}/queues/{quote(queue or 'default')}"
+    for name, path in paths.items():
+        with suppress(errors.NotFound):
+            switches[name] = PauseSwitch(server.request("GET", path)["is_paused"], path, {"is_paused": True})
+    return switches
+
+
+def _pause(server: PrefectServer, switch: PauseSwitch) -> None:
+    """Pause a switch, and delete the runs that its schedules have created. Prefect would keep the overdue ones."""
+    if not switch.is_paused:
+        server.request("PATCH", switch.path, switch.pause_body)
+    if not switch.deployment_id:
+        return
+    filters = {"deployment_id": {"any_": [switch.deployment_id]}, "state": {"type": {"any_": ["SCHEDULED"]}}}
+    for run in server.read_all("flow_runs", flow_runs=filters):
+        creator_id = (run["created_by"] or {}).get("id")
+        if run["auto_scheduled"] and not run["run_count"] and switch.schedule_id in ("", creator_id):
+            with suppress(errors.NotFound):
+                server.request("DELETE", f"/flow_runs/{run['id']}")
+
+
+def _load_backup_settings() -> Settings | None:
+    """Load the settings; None if this installation takes no backups, or only its workers have them."""
+    try:
+        settings = load_settings()
+    except errors.SettingsError:
+        return None
+    return settings if settings.backup_key and api.backed_up_stores(settings) else None
+
+
+def _list_records(vault: Vault) -> list[str]:
+    try:
+        return [stat.key for stat in vault.list_objects(PREFIX) if stat.key.removeprefix(PREFIX).isdecimal()]
+    except errors.NotFound:  # `tiering install` has not created the bucket yet
+        return []
+
+
+def _read_record(vault: Vault, name: str) -> SavedPauses | None:
+    """Read a record; None if it is damaged, or its key has been retired."""
+    try:
+        document = json.loads(vault.read(name))
+    except (errors.KeyMissing, errors.CorruptCopy):
+        return None
+    return SavedPauses(frozenset(document["paused"]), frozenset(document["awaited"]))
+
+
+def _read_number(server: PrefectServer) -> int:
+    variable = server.find("/variables/name", VARIABLE)
+    if variable is None:
+        return 0
+    if TAG not in variable["tags"] or not isinstance(variable["value"], int):
+        raise errors.AlreadyExists("use the Prefect variable", VARIABLE, "somebody else has set it", "Rename it.")
+    return variable["value"]
+
+
+def _write_number(server: PrefectServer, number: int) -> None:
+    try:
+        server.request("PATCH", f"/variables/name/{VARIABLE}", {"value": number})
+    except errors.NotFound:
+        server.request("POST", "/variables/", {"name": VARIABLE, "value": number, "tags": [TAG]})
