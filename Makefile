@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix lowest engines client installed image clean moved
+.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix lowest engines client installed compose image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -22,8 +22,10 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 # If set, `make demo` shows every scene, and `make bench` and `make faults` run at full size, which takes hours.
 FULL ?=
-# If set, `make demo` leaves everything running.
+# If set, `make demo` and `make compose` leave everything running.
 KEEP ?=
+# If set, `make compose` and `make image` pull the real third-party images instead of building stand-ins.
+PULL ?=
 # Number of mover kills in `make faults`; the other campaigns scale with it (1000 is full size). Empty: the default.
 N ?=
 # Minutes of two cores that `make test-slow` spends on the changed code, by the recorded costs.
@@ -251,8 +253,14 @@ installed: $(TEST_STAMP) ## install both wheels and a Git URL, and follow the ma
 	@$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pytest -q -s $(if $(FULL),,-m 'not slow') tests/installed/first_run.py tests/installed/light_client.py
 
-image: $(TEST_STAMP) ## build the image and run the steps in docs/guides/deployment.md; needs root and Podman
-	@$(PY) -m pytest -q -s tests/infra/first_run.py
+ON_ENGINE = $(PY) -m tests.compose $(if $(PULL),--pull) $(if $(KEEP),--keep) $(PY) -m pytest -q -s -x --tb=short -k "$$T"
+
+compose: $(TEST_STAMP) ## install, move, back up, lose and recover on Docker Engine; needs root (PULL=1, KEEP=1, T=step)
+	@exec $(ON_ENGINE) tests/compose/journey.py
+
+image: $(TEST_STAMP) ## run the same image with external stores, and kill its worker's processes; needs root (PULL=1)
+	@$(VENV)/bin/tiering servers install >/dev/null
+	exec $(ON_ENGINE) tests/infra/first_run.py
 
 clean: ## stop the stack, and delete the environment and all data; FORCE=1: even the only copy of your rows
 	@[ -n "$(FORCE)" ] || [ ! -d .stack ] || [ ! -x $(PY) ] || $(PY) -m tiering.monitor.ownership

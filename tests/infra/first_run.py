@@ -1,20 +1,14 @@
 """The container steps of docs/guides/deployment.md, with external stores and an external Prefect server.
 
-`make image` builds the image from infra/Dockerfile and runs it with infra/compose.yaml: as uid 10001, without
-capabilities, on a read-only root. It needs root but not Docker: Debian's packages `podman runc catatonit debootstrap`,
-and PyPI's `podman-compose`. If the Dockerfile's base image is unavailable, one is built from Debian's packages; it has
-a different Python 3.11, so the published base image is then not tested.
-`make test` does not collect this file, because it takes many minutes.
+`make image` runs this on the engine and the image of `make compose`: as uid 10001, without capabilities, on a
+read-only root. `make test` does not collect this file, because it takes many minutes.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import shutil
-import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -24,6 +18,8 @@ from typing import ClassVar
 import pytest
 
 from benchmarks.flow.runs import PrefectApiClient
+from tests.compose.engine import Engine
+from tests.compose.host import FIRST_MOVE, GUIDE, MAKE_ENV, Host
 from tests.faults.flow_kills import DEPLOYMENTS, Killing
 from tests.infra.checkers import INFRA
 from tests.support.seeds import choose_seed
@@ -37,28 +33,13 @@ from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 
 PROJECT = INFRA.parent
-PAGE = (PROJECT / "docs/guides/deployment.md").read_text(encoding="utf-8")
-PROGRAMS = ("podman", "runc", "catatonit", "debootstrap", "podman-compose")
-BASE = "localhost/python-of-debian"
-OF_DEBIAN = "python3,python3-venv,python-is-python3,ca-certificates,netbase,tzdata"
-NAME = "tiering-first-run"
-"""The Compose project and the image tag, chosen so that existing containers are not affected."""
+PAGE = (PROJECT / GUIDE).read_text(encoding="utf-8")
 KILLS = 100
 RUN = "run"
 WORKER = "worker"
 CONTAINER = "container"
 OF_WORKER = 5
 """The permanent processes: the supervisor, the fork server, and the worker's three."""
-
-PIP_CONFIGURATION = Path("/etc/pip.conf")
-AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
-
-PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
-MISSING = [program for program in PROGRAMS if shutil.which(program, path=PATH) is None]
-pytestmark = [
-    pytest.mark.skipif(bool(MISSING), reason=f"not installed: {' '.join(MISSING)}"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="only root can make an image of Debian's packages"),
-]
 
 
 @pytest.fixture(scope="module")
@@ -69,98 +50,51 @@ def place() -> Iterator[Path]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-@pytest.fixture(scope="module")
-def variables(place: Path) -> dict[str, str]:
-    """Podman's settings for a machine without systemd on which resource limits cannot be raised."""
-    configuration = place / "containers.conf"
-    configuration.write_text(
-        '[containers]\ndefault_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]\nlog_driver = "k8s-file"\n'
-        '[engine]\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\nruntime = "runc"\n'
-    )
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(("TIERING_", "PREFECT_"))}
-    return kept | {"PATH": PATH, "CONTAINERS_CONF": str(configuration), "TIERING_VERSION": NAME}
-
-
-def run(command: str, variables: dict[str, str]) -> str:
-    """Run a shell command in the project's directory."""
-    print(f"$ {command}", flush=True)
-    return answer_of(command, variables)
-
-
-def answer_of(command: str, variables: dict[str, str]) -> str:
-    """Run a shell command that must succeed; return its output."""
-    done = subprocess.run(["bash", "-c", command], cwd=PROJECT, env=variables, capture_output=True, text=True)
-    assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
-
-
-@pytest.fixture(scope="module")
-def base(place: Path, variables: dict[str, str]) -> str:
-    """Return the base image: the Dockerfile's own if it is available, else one built from Debian's packages."""
-    named = re.search(r"^ARG PYTHON=(\S+)", (INFRA / "Dockerfile").read_text(), re.MULTILINE)
-    assert named
-    for image in (f"docker.io/library/{named[1]}", BASE):
-        if subprocess.run(["podman", "image", "exists", image], env=variables, check=False).returncode == 0:
-            return image
-    root = place / "root"
-    run(f"debootstrap --variant=minbase --include={OF_DEBIAN} bookworm {root}", variables)
-    run(f"tar -C {root} -c . | podman import - {BASE}", variables)
-    shutil.rmtree(root)
-    return BASE
-
-
 @dataclass(frozen=True)
 class RunningContainers:
     """The worker and the services in containers, with servers that run on the host.
 
     Attributes:
-        compose: the command that the guide calls `compose`.
+        host: the checkout, and its shell.
         api: the Prefect server's API.
         settings: the settings for the stores.
     """
 
-    compose: str
+    host: Host
     api: PrefectApiClient
     settings: Settings
 
 
 @pytest.fixture(scope="module")
-def running(place: Path, variables: dict[str, str], base: str) -> Iterator[RunningContainers]:
-    """Build the image, start the servers, and follow the guide's steps for external stores."""
-    # A PyPI mirror that is configured on the host is needed in the build too.
-    mounts = [file for file in (AUTHORITIES, PIP_CONFIGURATION) if file.exists()]
-    options = " ".join(f"--volume {file}:{file}:ro" for file in mounts)
-    options += f" --build-arg PYTHON={base} -f infra/Dockerfile -t tiering:{NAME}"
-    run(f"podman build --isolation chroot {options} .", variables)
-    env_file = place / ".env"
-    run(f"{sys.executable} infra/make_env.py --file {env_file}", variables)
-    command = f"podman-compose -p {NAME} --env-file {env_file} -f infra/compose.yaml --profile app"
+def running(place: Path) -> Iterator[RunningContainers]:
+    """Start the servers, and follow the guide's steps for external stores."""
+    host = Host(Engine.inherit(), "own-stores")
+    host.engine.clear()
+    host.clone()
+    host.run(MAKE_ENV)
     own_stores = re.search(r"`(compose run .+) && (compose up .+)`", PAGE)
     assert own_stores
     with Stack(place) as stack, serve(stack) as server:
         monitor = f"127.0.0.1:{choose_port(set())}"
         own = {"PREFECT_API_URL": server.client["PREFECT_API_URL"], "TIERING_MONITOR_LISTEN": monitor}
-        stack.write_env(env_file, own | {"TIERING_MONITOR_URL": f"http://{monitor}"})
+        stack.write_env(host.env_file, own | {"TIERING_MONITOR_URL": f"http://{monitor}"})
         try:
             for line in own_stores.groups():
-                run(line.replace("compose", command, 1), variables)
-            yield RunningContainers(command, PrefectApiClient(own["PREFECT_API_URL"], ""), stack.settings())
+                host.run(line)
+            yield RunningContainers(host, PrefectApiClient(own["PREFECT_API_URL"], ""), stack.settings())
         finally:
-            run(f"{command} down --volumes", variables)
+            host.run("compose down --volumes")
 
 
-def test_a_unit_moves_inside_the_image(running: RunningContainers, variables: dict[str, str]) -> None:
+def test_a_unit_moves_inside_the_image(running: RunningContainers) -> None:
     """Runs the guide's own commands, on a read-only root and without compiling anything."""
-    inside = f"{running.compose} exec -T"
-    first = [re.sub(r"\s{3,}#.*", "", line) for line in re.findall(r"^compose exec .+", PAGE, re.MULTILINE)]
-    assert len(first) == 3
-    told = [run(line.replace("compose exec", inside, 1), variables) for line in first]
+    told = [running.host.run(line) for line in FIRST_MOVE]
     assert "Completed" in told[1]
     assert "warm" in told[2]
     look = "id -u; touch /app/new 2>/dev/null || touch /opt/tiering/new 2>/dev/null || echo closed"
     # Anything that had to be compiled would be cached in the user's writable directory.
     look += "; find /tmp -name '*.nb[ic]'"
-    assert run(f"{inside} worker sh -c {shlex.quote(look)}", variables).split() == ["10001", "closed"]
+    assert running.host.run(f"compose exec worker sh -c {shlex.quote(look)}").split() == ["10001", "closed"]
 
 
 class ContainerKilling(Killing):
@@ -170,15 +104,14 @@ class ContainerKilling(Killing):
     at_once = len(DEPLOYMENTS)
     """All of them, because a run that loses its worker before it starts must wait to be rescheduled."""
 
-    def __init__(self, running: RunningContainers, variables: dict[str, str], seed: int) -> None:
+    def __init__(self, running: RunningContainers, seed: int) -> None:
         super().__init__(seed)
         self.api = running.api
-        self.variables = variables
+        self.engine = running.host.engine
 
     def first_process(self) -> int:
         """Return the host pid of the container's PID 1; 0 while it is not running."""
-        look = f"podman inspect --format '{{{{.State.Pid}}}}' {NAME}_worker_1"
-        return int(answer_of(look, self.variables))
+        return int(self.engine.docker("inspect", "--format={{.State.Pid}}", "tiering-worker-1"))
 
     def find(self, victim: str) -> int | None:
         first = self.first_process()
@@ -202,14 +135,12 @@ def hurry(api: PrefectApiClient) -> None:
     api.ask("PUT", f"/automations/{found['id']}", kept)
 
 
-def test_nothing_is_lost_when_processes_of_the_worker_are_killed(
-    running: RunningContainers, variables: dict[str, str]
-) -> None:
+def test_nothing_is_lost_when_processes_of_the_worker_are_killed(running: RunningContainers) -> None:
     seed = choose_seed()
     print(f"{KILLS} kills, seed {seed}", flush=True)
     hurry(running.api)
     policies = parse_policies((PROJECT / "deployments" / "policies.yaml").read_text(), "policies")
     with open_stores(running.settings, policies) as stores:
-        outcome = ContainerKilling(running, variables, seed).carry_out(stores, KILLS)
+        outcome = ContainerKilling(running, seed).carry_out(stores, KILLS)
     print(outcome)
     assert outcome.is_clean

@@ -1,0 +1,1 @@
+"""`make compose`: the shipped Compose file on Docker Engine. Read `journey` first."""
