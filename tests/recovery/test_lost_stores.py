@@ -1,5 +1,6 @@
 """What is needed to get from backups to a working system: locks, logins, and stopping one server."""
 
+import random
 import shutil
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -10,7 +11,10 @@ import pytest
 
 from tests.recovery.sites import install_only, write_policy
 from tests.support.setups.archived import archived
+from tiering.backup import open_catalogue, read_inventory
 from tiering.embedded import Stack
+from tiering.model.backup import StoreName
+from tiering.settings import load_recovery_settings
 
 
 @pytest.fixture(scope="module")
@@ -122,3 +126,31 @@ def test_a_recovery_beside_the_primary_leaves_it_alone(fresh_settings, tmp_path)
     assert site.lake_keys("") == before
     assert "the hold on news (a lawsuit)" in recovered.err
     assert site.sweep_at_once().code == 0
+
+
+@pytest.mark.slow
+def test_a_bucket_whose_refill_was_interrupted_is_completed(fresh_settings, tmp_path):
+    site = install_only("market_bars", fresh_settings, tmp_path)
+    with (tmp_path / ".env").open("a") as file:
+        file.write(f"TIERING_BACKUP_DIR={tmp_path / 'vault'}\n")
+    site.ok("backups", "init")
+    s3 = site.s3()
+    bucket = site.setting("files_bucket")
+    files = {"charts/a": b"small", "charts/b": random.Random(1).randbytes(20 << 20)}
+    for key, data in files.items():
+        s3.put_object(Bucket=bucket, Key=key, Body=data)
+    site.ok("backup", "lake", "--no-prove")
+    for key in files:
+        s3.delete_object(Bucket=bucket, Key=key)
+    catalogue = open_catalogue(load_recovery_settings(tmp_path / ".env"))
+    chunks, versions = read_inventory(catalogue.vault, catalogue.backups(StoreName.LAKE, "main")[-1])
+    [large] = [version for version in versions if version.key == "charts/b"]
+    chunk = tmp_path / "vault" / chunks[large.pieces[1].chunk].name
+    hidden = chunk.rename(tmp_path / "hidden")
+    assert site.tiering("recover", "--to", "latest", "--into", "lake=in-place").code == 1
+    assert s3.list_objects_v2(Bucket=bucket, Prefix="charts/")["KeyCount"] == 1
+    hidden.rename(chunk)
+
+    site.ok("recover", "--to", "latest", "--into", "lake=in-place")
+
+    assert s3.get_object(Bucket=bucket, Key="charts/b")["Body"].read() == files["charts/b"]

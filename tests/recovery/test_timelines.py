@@ -113,7 +113,8 @@ def test_a_copy_made_by_other_tools_does_not_displace_the_primary(site):
 
 
 def test_a_recovered_server_keeps_no_recovery_settings_and_gets_a_standby(site):
-    command = f"echo %f >> {site.data}/archived"
+    archived_names = site.data / "pgsql_tmp.archived"  # a name that the backup after each recovery omits
+    command = f"echo %f >> {archived_names}"
     site.sql("ALTER SYSTEM SET archive_command = %s", (command,))
     site.sql("ALTER SYSTEM SET archive_mode = on")
     for row in (1, 3):
@@ -130,7 +131,7 @@ def test_a_recovered_server_keeps_no_recovery_settings_and_gets_a_standby(site):
     site.sql("SELECT pg_switch_wal()")
     site.sql("CHECKPOINT")
     wait_until(lambda: not [*site.data.glob("pg_wal/archive_status/*.ready")], "the new WAL is archived")
-    assert {name[:8] for name in (site.data / "archived").read_text().split()} == {"00000003"}
+    assert {name[:8] for name in archived_names.read_text().split()} == {"00000003"}
 
     # As an earlier release left it.
     for setting in ("restore_command = 'exit 1'", "recovery_target_timeline = '2'", "hot_standby = off"):

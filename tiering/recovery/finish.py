@@ -22,6 +22,7 @@ from tiering.backup import (
     StoreBackups,
     WalStream,
     addresses_of,
+    find_empty_mongo_sources,
     open_catalogue,
     read_restore_phase,
     sources_of,
@@ -41,7 +42,6 @@ from tiering.recovery.return_to_service import RECONCILED_STORES, EraseAgain
 from tiering.recovery.stores.postgres import is_unavailable
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.inventory import read_inventory
 from tiering.stores.opening import Stores
 from tiering.stores.owner.ledger import is_listening
 from tiering.stores.owner.plan import VAULT
@@ -66,8 +66,7 @@ def finish_configured_stores(actor: str, erase_again: EraseAgain, report: Report
     catalogue = open_catalogue(settings, for_transfer=True)
     for url in sources_of(settings, StoreName.POSTGRESQL).values():
         _wait_for_replay(url, report)
-    for source, url in sources_of(settings, StoreName.MONGODB).items():
-        _require_mongo_restored(catalogue, source, url)
+    _require_mongo_restored(settings, catalogue)
 
     with return_to_service.open_configured_stores(settings) as stores:
         stores.ownership.accepts_new_lake = True
@@ -89,14 +88,15 @@ def _wait_for_replay(url: SecretStr, report: Reporter) -> None:
         report("waiting for PostgreSQL to replay its WAL and accept connections")
 
 
-def _require_mongo_restored(catalogue: Catalogue, source: str, url: SecretStr) -> None:
-    """Refuse a server that awaits its restore: its documents would count as lost, and its backup as the latest."""
-    with MongoServer(url, source) as server, suppress(errors.AccessDenied):
-        is_new = not read_inventory(server).namespaces and server.incarnation() is None
-        if (is_new and catalogue.backups(StoreName.MONGODB, source)) or read_restore_phase(server):
-            cause = "it is empty, or its restore was interrupted"
-            hint = "Recover it too (docs/runbooks/restore.md)."
-            raise errors.HeldError("finish the recovery", f"mongodb/{source}", cause, hint)
+def _require_mongo_restored(settings: Settings, catalogue: Catalogue) -> None:
+    """Refuse a server that awaits its restore, whose documents would otherwise count as lost."""
+    empty_sources = find_empty_mongo_sources(settings, catalogue)
+    for source, url in sources_of(settings, StoreName.MONGODB).items():
+        with MongoServer(url, source) as server, suppress(errors.AccessDenied):
+            if source in empty_sources or read_restore_phase(server):
+                cause = "it is empty, or its restore was interrupted"
+                hint = "Recover it too (docs/runbooks/restore.md)."
+                raise errors.HeldError("finish the recovery", f"mongodb/{source}", cause, hint)
 
 
 def reconcile_and_back_up(
