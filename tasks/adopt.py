@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 def survey() -> list[ConversionCounts]:
     """Read the whole source database without writing anything."""
     with _open_platform() as platform:
+        platform.discover()
         return adoption.survey_platform(platform, _ignore_progress)[1]
 
 

@@ -252,6 +252,15 @@ groups:
       summary: What TradingAgents-CN wrote in the last hour or more has not been copied.
       description: '`tiering adopt follow --once` shows why a round fails.'
       runbook: docs/runbooks/alerts.md#followlags
+  - alert: DatabaseNotFollowed
+    expr: tiering_undecided_database > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: A database that may have the users and reports of TradingAgents-CN is not followed.
+      description: '`tiering adopt follow --once` names the candidates. Choose with `tiering adopt copy --live NAME`.'
+      runbook: docs/runbooks/alerts.md#databasenotfollowed
   - alert: BarsStale
     expr: tiering_platform_bar_age > 21600
     for: 0s

@@ -81,6 +81,10 @@ class Platform(Protocol):
         """Return when the last complete round of `tiering adopt follow` began; None unless the platform is followed."""
 
     @abstractmethod
+    def undecided_databases(self, stores: Stores) -> list[str]:
+        """List the databases that may be the platform's, and wait for the operator's choice."""
+
+    @abstractmethod
     def open_gateway_collector(
         self, settings: Settings, stores: Stores
     ) -> AbstractContextManager[Callable[[], Sample]]:

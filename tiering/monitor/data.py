@@ -49,6 +49,7 @@ def collect_data(
         can_follow = partitions.relation_exists(connection, "tiering.adopted")
     if until := can_follow and load_platform().followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
+        values |= {Series("undecided_database", name): 1.0 for name in load_platform().undecided_databases(stores)}
     tracker = tracker or FreshnessTracker()
     for dataset in stores.policies.datasets:
         hot_tier = hot_tier_of(stores, dataset)

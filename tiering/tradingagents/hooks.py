@@ -13,7 +13,7 @@ from typing_extensions import override
 from tiering.errors import CommitConflict
 from tiering.hooks.interface import Platform
 from tiering.policy.trading_names import ORIGINALS, is_originals
-from tiering.tradingagents import gateway, originals, stubs
+from tiering.tradingagents import adoption, gateway, originals, stubs
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -88,6 +88,10 @@ class TradingPlatform(Platform):
     @override
     def followed_until(self, stores: Stores) -> datetime | None:
         return originals.followed_until(stores)
+
+    @override
+    def undecided_databases(self, stores: Stores) -> list[str]:
+        return adoption.undecided_databases(stores)
 
     @override
     def open_gateway_collector(

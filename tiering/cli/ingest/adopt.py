@@ -21,7 +21,7 @@ from tiering.model.text import format_bytes
 if TYPE_CHECKING:
     from tiering.lifecycle.plan import PastRetention
     from tiering.stores.opening import Stores
-    from tiering.tradingagents.adoption import ComparisonResult, ConversionCounts, PlatformServer
+    from tiering.tradingagents.adoption import ComparisonResult, ConversionCounts, DatabaseReport, PlatformServer
 
 app = typer.Typer(
     help="Follow, restore or migrate the database of TradingAgents-CN.\n\nSee docs/tradingagents/adopting.md.",
@@ -48,10 +48,12 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
     Examples:
         tiering adopt survey ../TradingAgents-CN/.env
     """
-    from tiering.tradingagents.adoption import estimate_copy, reason_to_stay, survey_platform
+    from tiering.tradingagents.adoption import estimate_copy, reason_to_stay, report_databases, survey_platform
 
     began = time.monotonic()
     with _connect(platform) as source, output.progress("reading") as advance:
+        source.discover()
+        databases = report_databases(source)
         collections, counts = survey_platform(source, advance)
     size_bytes = sum(info.size_bytes for info in collections)
     estimate = estimate_copy(size_bytes, time.monotonic() - began)
@@ -62,12 +64,13 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
         for info in collections
     ]  # fmt: skip
     headers = ["collection", "documents", "size", "dataset", "why not converted"]
-    document = {"collections": collections, "adopted": counts, "estimate": estimate}
+    document = {"collections": collections, "adopted": counts, "estimate": estimate, "databases": databases}
     estimate_rows = [(f"{estimate.seconds / 60:,.0f} min", format_bytes(estimate.size_bytes))]
     estimate_table = output.Table("estimate for a copy", ["time", "disk space in the hot tier"], estimate_rows)
     output.emit(
         document,
         as_json,
+        _databases_table(databases),
         output.Table("source database", headers, rows),
         invalid_documents_table(counts),
         estimate_table,
@@ -80,6 +83,9 @@ def copy(
     replaced: Annotated[
         bool, typer.Option("--replaced", help="Accept a new database in place of the one that was followed.")
     ] = False,
+    live: Annotated[
+        str | None, typer.Option(metavar="<database>", help="Which database has the platform's users, if in doubt.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Save all original documents, and convert the historical data.
@@ -89,7 +95,7 @@ def copy(
     Examples:
         tiering adopt copy ../TradingAgents-CN/.env
     """
-    _copy_or_verify(platform, as_json, is_copy=True, is_replaced=replaced)
+    _copy_or_verify(platform, as_json, is_copy=True, is_replaced=replaced, live=live or "")
 
 
 @app.command()
@@ -148,7 +154,7 @@ def verify(platform: Source = None, as_json: Json = False) -> None:
     """Compare the source database with the datasets in all tiers.
 
     Also checks the stored units, times and codes independently of the conversion. Exits with 3 if rows are missing or
-    different, or if a check fails.
+    different, if a check fails, or if a database that may be the platform's is not followed.
 
     Examples:
         tiering adopt verify ../TradingAgents-CN/.env
@@ -275,30 +281,36 @@ def limit_heaps() -> None:
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 2)
 
 
-def _copy_or_verify(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: bool = False) -> bool:
-    from tiering.tradingagents.adoption import api, check_adoption
+def _copy_or_verify(
+    platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: bool = False, live: str = ""
+) -> bool:
+    from tiering.tradingagents.adoption import CHOICE_HINT, api, check_adoption, report_databases
 
     limit_heaps()
     title = "copying" if is_copy else "comparing"
     with _connect(platform) as source, open_current_stores() as stores, output.progress(title) as advance:
         if is_copy:
             api.install_targets(stores)
-            results, counts = api.copy(stores, source, advance, is_replaced=is_replaced)
+            results, counts = api.copy(stores, source, advance, is_replaced=is_replaced, live=live)
         else:
             results, counts = api.verify(stores, source, advance)
         findings = [] if is_copy else check_adoption(stores, source, advance)
+        databases = report_databases(source)
         past_retention = past_retention_after_copy(stores, results)
     rows = [(check.dataset, check.problem, check.count, "; ".join(check.examples)) for check in findings]
     check_tables = [output.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
     document = {"datasets": results, "collections": counts} | ({} if is_copy else {"findings": findings})
     output.emit(
-        document | {"past_retention": past_retention},
+        document | {"past_retention": past_retention, "databases": databases},
         as_json,
+        _databases_table(databases),
         datasets_table(results),
         invalid_documents_table(counts),
         *check_tables,
     )
     output.notes(past_retention)
+    if question := source.roles.question():
+        output.note(f"Undecided: {question}. {CHOICE_HINT}")
     return not findings and not any(result.missing or result.different for result in results)
 
 
@@ -310,6 +322,11 @@ def past_retention_after_copy(stores: Stores, results: list[ComparisonResult]) -
     return find_past_retention(
         stores, (d for d in stores.policies.datasets if d.name in names), parse_time_option(None)
     )
+
+
+def _databases_table(databases: list[DatabaseReport]) -> output.Table:
+    rows = [(report.database, report.role, report.kept, ", ".join(report.leftovers)) for report in databases]
+    return output.Table("databases", ["database", "role", "kept", "stale copies"], rows)
 
 
 def datasets_table(results: list[ComparisonResult]) -> output.Table:

@@ -76,6 +76,7 @@ METRICS = (
     MetricDefinition(
         "platform_bar_age", "seconds", "", "Trading time in Shanghai since the day of the newest daily bar."
     ),
+    MetricDefinition("undecided_database", "count", "database", "1 if it may be the platform's, but is not followed."),
     MetricDefinition("late_runs", "count", "", "Flow runs that should have started; check that a worker is running."),
     MetricDefinition("run_delay", "seconds", "", "How long the oldest late flow run has been waiting."),
     MetricDefinition(

@@ -1,9 +1,13 @@
 from . import api as api
 from .checks import check_adoption as check_adoption
+from .databases import DatabaseReport as DatabaseReport
+from .databases import report_databases as report_databases
+from .databases import undecided_databases as undecided_databases
 from .detect import collections_in as collections_in
 from .exports import install_exported_datasets as install_exported_datasets
 from .exports import load_export as load_export
 from .exports import read_documents as read_documents
+from .plan.databases import CHOICE_HINT as CHOICE_HINT
 from .reading import ConversionCounts as ConversionCounts
 from .reading import estimate_copy as estimate_copy
 from .reading import reason_to_stay as reason_to_stay

@@ -24,7 +24,9 @@ from tiering.query.api import query
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption import state
+from tiering.tradingagents.adoption.databases import discover_databases
 from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
+from tiering.tradingagents.adoption.plan.databases import CHOICE_HINT, DatabaseRole, DatabaseRoles, base_name
 from tiering.tradingagents.adoption.plan.routes import DATASET_OF, DATASETS, ROUTES, is_watched
 from tiering.tradingagents.adoption.reading import ConversionCounts, Progress
 from tiering.tradingagents.adoption.stores import ledger
@@ -54,6 +56,7 @@ class FollowRound:
         deleted: documents deleted in the source, by collection. Their rows are kept.
         behind: documents that the platform has written since the round started.
         originals: None if the policy keeps none.
+        question: what the operator has to decide about the platform's databases.
     """
 
     number: int
@@ -62,6 +65,7 @@ class FollowRound:
     deleted: dict[str, int]
     behind: int
     originals: MirrorCounts | None = None
+    question: str = ""
 
     @property
     def written(self) -> int:
@@ -80,6 +84,8 @@ class FollowRound:
         if self.deleted:
             counts = ", ".join(f"{name} {count:,}" for name, count in self.deleted.items())
             text += f"; deleted in the source but kept here: {counts}"
+        if self.question:
+            text += f"; {self.question}. {CHOICE_HINT}"
         return text
 
 
@@ -97,15 +103,23 @@ def install_targets(stores: Stores, datasets: Collection[str] = DATASET_OF.value
         install_dataset(stores, require_dataset(stores, ORIGINALS))
 
 
-def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_replaced: bool = False) -> Result:
+def copy(
+    stores: Stores, platform: PlatformServer, progress: Progress, *, is_replaced: bool = False, live: str = ""
+) -> Result:
     """Copy everything that is missing or has changed in the source. Idempotent, so a rerun resumes a killed copy.
 
+    `live` names the database that has the platform's users, also for all later rounds.
+
     Raises:
+        BadArgument: that database has no users.
         PermanentError: the switchover is done, or the source is another database and not `is_replaced`.
     """
     with ledger.lock_for_writing(stores):
+        previous_roles = discover_databases(stores, platform, live, is_replaced=is_replaced)
         marks = {route.collection: platform.poll(route, {})[0] for route in ROUTES}
-        result = _run_full_pass(stores, platform, progress, PassScope(is_replaced=is_replaced))
+        scope = PassScope(is_replaced=is_replaced, has_all_deleted=platform.roles.has_promotion(previous_roles))
+        result = _run_full_pass(stores, platform, progress, scope)
+        ledger.put_roles(stores, platform.roles)
         rounds = ledger.read_progress(stores, platform.address).rounds
         ledger.put_progress(stores, platform.address, ledger.FollowProgress(rounds, marks))
         return result
@@ -114,6 +128,7 @@ def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_rep
 def verify(stores: Stores, platform: PlatformServer, progress: Progress) -> Result:
     """Compare the platform's database with the datasets, in every tier. Writes nothing."""
     require_trading_datasets(stores.policies, DATASET_OF.values(), "compare TradingAgents-CN")
+    discover_databases(stores, platform)
     return _run_full_pass(stores, platform, progress, PassScope(is_dry=True))
 
 
@@ -137,9 +152,15 @@ def restore(
     stores: Stores, target: PlatformServer, now: datetime, progress: Progress, at: datetime | None = None
 ) -> list[originals_restore.RestoredCollection]:
     """Rebuild the platform's databases on an empty server. Raises like `originals.restore`."""
-    return originals_restore.restore(
-        Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress, at
-    )
+    store = Originals(stores)
+    roles = ledger.read_roles(stores) or DatabaseRoles()
+    # MONGODB_DATABASE may be only the base of the name that the platform uses.
+    expected = set(target.named) - {MAIN_DATABASE, *roles.kept, *map(base_name, roles.kept)}
+    results = originals_restore.restore(store, target.server, expected, now, progress, at)
+    for name in sorted(set(roles.having(DatabaseRole.UNDECIDED)) - set(roles.kept)):
+        problem = "it may be the platform's, but was not followed; take it from a backup of the server"
+        results.append(originals_restore.RestoredCollection(name, "database", problems=[problem]))
+    return results
 
 
 def follow_if_possible(stores: Stores, platform: PlatformServer, progress: Progress) -> FollowRound | str:
@@ -174,11 +195,17 @@ def follow_once(
         previous = ledger.read_progress(stores, platform.address)
         if followed_until(stores) is None:
             put_followed_until(stores, began)  # so that the lag also grows if no round ever succeeds
+        previous_roles = discover_databases(stores, platform)
         marks = {}
         changes = {}
         for route in ROUTES:
             name = route.collection
-            marks[name], changes[name] = platform.poll(route, previous.marks.get(name, {}))
+            valid_marks = {
+                database: mark
+                for database, mark in previous.marks.get(name, {}).items()
+                if not platform.roles.is_promoted(database, name, previous_roles)
+            }
+            marks[name], changes[name] = platform.poll(route, valid_marks)
         # After the new marks, or a deletion between the two counts would be in neither round.
         growth = {name: platform.growth(name, by_db) for name, by_db in previous.marks.items()}
         cycle, phase = divmod(previous.rounds, ROUNDS_PER_COMPARISON)
@@ -191,9 +218,11 @@ def follow_once(
             if size > limits.documents or platform.has_stubs(name):
                 sliced.add(name)
         filters = {name: changes[name] for name in followed if name not in due - sliced}
-        scope = PassScope(filters, is_quick=bool(phase), sliced=sliced, limits=limits)
+        has_promotion = platform.roles.has_promotion(previous_roles)
+        scope = PassScope(filters, is_quick=bool(phase), has_all_deleted=has_promotion, sliced=sliced, limits=limits)
         with open_mirror_pass(stores, platform, progress, scope) as (reader, mirror):
             datasets, counts = sync(stores, reader, progress)
+        ledger.put_roles(stores, platform.roles)
         ledger.put_progress(stores, platform.address, ledger.FollowProgress(previous.rounds + 1, marks))
         put_followed_until(stores, began)
         if mirror and not phase:
@@ -201,7 +230,7 @@ def follow_once(
     deletions = mirror.deleted if mirror else {name: -count for name, count in growth.items()}
     deleted = {name: deletions[name] for name in marks if deletions.get(name, 0) > 0}
     behind = sum(_count_behind(platform, name, marks[name], changes[name]) for name in marks)
-    return FollowRound(previous.rounds + 1, datasets, counts, deleted, behind, mirror)
+    return FollowRound(previous.rounds + 1, datasets, counts, deleted, behind, mirror, platform.roles.question())
 
 
 def _expire_originals(stores: Stores, platform: PlatformServer, cycle: int, now: datetime) -> None:
@@ -231,14 +260,17 @@ def switch(
     A second call returns the recorded switchover. The operator stops the platform and redirects the applications.
 
     Raises:
-        PermanentError: the platform is still writing, or has written since the switchover.
+        PermanentError: the platform is still writing, has written since the switchover, or has an undecided database.
         VerificationError: rows are missing or different.
     """
     cutover = ledger.read_cutover(stores)
+    discover_databases(stores, platform)
     if cutover:
         hint = "If the platform was restarted, run `tiering adopt back` and then switch again."
         _require_unchanged(cutover.digests, _collection_digests(platform, progress), "after the switchover", hint)
         return cutover, []
+    if question := platform.roles.question():
+        raise PermanentError("switch", SUBJECT, question, CHOICE_HINT)
     with ledger.lock_for_writing(stores):
         before = _collection_digests(platform, progress)
         copied, _ = _run_full_pass(stores, platform, progress, PassScope())

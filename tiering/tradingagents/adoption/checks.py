@@ -3,6 +3,7 @@
 The comparison in sync.py converts the source again, so it cannot notice a wrong rule. Nothing here uses a converter.
 
 A finding is one of these:
+- A database may be the platform's, and the operator has not decided.
 - For a share's newest daily bar, amount / (volume * close) is below 1/5, or above 5 although it was fetched within two
   weeks.
 - Two vendors' volumes for one share and day differ more than fiftyfold.
@@ -21,7 +22,8 @@ from typing import Any
 
 from tiering.query.api import query
 from tiering.stores.opening import Stores
-from tiering.tradingagents.adoption.stores.mongo import DocumentSource
+from tiering.tradingagents.adoption.plan.databases import DatabaseRole
+from tiering.tradingagents.adoption.stores.mongo import DocumentSource, PlatformServer
 
 MEMORY = "256MB"
 EXAMPLES = 3
@@ -70,9 +72,11 @@ class FailedCheck:
     examples: list[str]
 
 
-def check_adoption(stores: Stores, source: DocumentSource, progress: Callable[[int, str], None]) -> list[FailedCheck]:
-    """Return the checks that fail on the datasets of this source, in any tier."""
+def check_adoption(stores: Stores, source: PlatformServer, progress: Callable[[int, str], None]) -> list[FailedCheck]:
+    """Return the checks that fail on the datasets of this source, in any tier. Call this after `verify`."""
     findings = []
+    if undecided := source.roles.having(DatabaseRole.UNDECIDED):
+        findings.append(FailedCheck("all", source.roles.question(), len(undecided), undecided[:EXAMPLES]))
     for dataset, problem, cases in _list_checks(stores, source):
         progress(0, f"checking {dataset}")
         if failures := sorted(cases):

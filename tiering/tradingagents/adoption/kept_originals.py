@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from itertools import combinations
 from typing import Any
 
 from tiering.ingest.files.plan import needs_batch
@@ -16,6 +17,7 @@ from tiering.stores.mongo.server.connection import split_namespace
 from tiering.stores.opening import Stores
 from tiering.stores.scratch_database import scratch_database
 from tiering.tradingagents.adoption.plan.bars import bars_in
+from tiering.tradingagents.adoption.plan.databases import MAIN_DATABASE, MARKET
 from tiering.tradingagents.adoption.plan.layouts import HISTORY, layout_of
 from tiering.tradingagents.adoption.plan.routes import BARS, DELETED_AT, STATEMENTS, is_volatile
 from tiering.tradingagents.adoption.reading import PlatformReader, Progress, open_reader
@@ -78,7 +80,7 @@ class KeptPlatform:
         """Yield the documents of the pass. The server adds current state, and what the pass left out."""
         if collection not in HISTORY or self._filters.get(collection, filters) != filters:
             yield from self._platform.read(collection, fields, filters)
-        for database in self.databases:
+        for database in self._platform.roles.sources_of(collection):
             for document, deleted in self._index.documents(f"{database}.{collection}"):
                 values = with_object_id(try_decode(document) or {"_id": identity_of(document)})
                 if deleted:
@@ -101,13 +103,21 @@ def open_mirror_pass(
         return
     with scratch_database(stores.scratch_dir) as scratch:
         mirror = OriginalsMirror(
-            store, platform.server, VersionIndex(scratch), datetime.now(UTC), progress, scope.is_dry
+            store,
+            platform.server,
+            VersionIndex(scratch),
+            datetime.now(UTC),
+            progress,
+            scope.is_dry,
+            _market_copies(platform),
         )
         if not (scope.is_dry or scope.is_replaced):
             mirror.require_same_databases()
         filters = {}
         for name, by_database in (scope.filters or {}).items():
-            if all(mirror.is_same_collection(f"{database}.{name}") for database in platform.databases):
+            # A database without a filter, such as a new one, is read in full without the others.
+            filtered = [f"{database}.{name}" for database, only in by_database.items() if only]
+            if filtered and all(map(mirror.is_same_collection, filtered)):
                 filters[name] = by_database
         requests = dict(_collection_requests(platform, mirror, replace(scope, filters=filters)))
         due = [namespace for namespace in mirror.namespaces() if split_namespace(namespace)[1] in scope.sliced]
@@ -121,11 +131,19 @@ def open_mirror_pass(
         for namespace in (name for name, request in requests.items() if request.is_retained and not request.only):
             mirror.retain_deleted(namespace, 0 if scope.has_all_deleted else marked_until.get(namespace, 0))
             marked_until[namespace] = mirror.index.last_deletion(namespace)
+        for name in HISTORY:
+            for preferred, other in combinations(platform.roles.sources_of(name), 2):
+                mirror.omit_copies(f"{other}.{name}", f"{preferred}.{name}", requests[f"{preferred}.{name}"])
         reader = open_reader(KeptPlatform(platform, mirror.index, filters), progress, filters)
         yield reader, counts if mirror.known or not scope.is_dry else None
         if not scope.is_dry:
             ledger.put_value(stores, ledger.ALL, "marked", marked_until)
             ledger.note_converted(stores, requests)
+
+
+def _market_copies(platform: PlatformServer) -> set[str]:
+    """List the namespaces to which the platform's migration copies the collections that are usually trimmed."""
+    return {f"{database}.{name}" for database in platform.databases if database != MAIN_DATABASE for name in MARKET}
 
 
 def _retain_unconverted(
@@ -151,7 +169,7 @@ def _retain_unconverted(
 def _collection_requests(
     platform: PlatformServer, mirror: OriginalsMirror, scope: PassScope
 ) -> Iterator[tuple[str, CollectionRequest]]:
-    aliases = {str(user.get("username")): str(user["_id"]) for user in platform.read("users", {"username": 1})}
+    user_ids = {database: platform.user_ids(database) for database in platform.databases}
     large = (
         {info.name for info in platform.collections() if info.size_bytes > QUICK_BYTES_MAX} if scope.is_quick else ()
     )
@@ -159,7 +177,7 @@ def _collection_requests(
     history = (f"{database}.{name}" for database in platform.databases for name in HISTORY)
     for namespace in sorted({*mirror.namespaces(), *history}):
         database, name = split_namespace(namespace)
-        layout = replace(layout_of(name), aliases=aliases)
+        layout = replace(layout_of(name), aliases=user_ids.get(platform.roles.live, {}) | user_ids[database])
         if name in HISTORY:
             yield (
                 namespace,

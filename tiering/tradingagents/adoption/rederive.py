@@ -24,6 +24,7 @@ from tiering.query import quote_identifier, quote_literal
 from tiering.query.api import query
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy_text import encode_rows
+from tiering.tradingagents.adoption.databases import discover_databases
 from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
 from tiering.tradingagents.adoption.plan import released
 from tiering.tradingagents.adoption.plan.routes import NEWS, ROUTES, STATE_ROUTES, CollectionRoute
@@ -59,6 +60,7 @@ def rederive_rows(
     """
     scope = PassScope(is_dry=is_dry, has_all_deleted=True)
     deleted = []
+    discover_databases(stores, platform)
     with ledger.lock_for_writing(stores), open_mirror_pass(stores, platform, progress, scope) as (reader, _):
         comparisons, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else NOT_SAME)
         for route in (*ROUTES, *STATE_ROUTES):

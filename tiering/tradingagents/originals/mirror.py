@@ -104,6 +104,7 @@ class OriginalsMirror:
     """One pass over a server. It can be killed and repeated. Unless `is_dry`, the caller holds `lock_originals`.
 
     Attributes:
+        copies: namespaces that may be copies of a trimmed collection. Markers alone do not make them trimmed.
         known, present: the definitions in the store and on the server.
     """
 
@@ -113,6 +114,7 @@ class OriginalsMirror:
     now: datetime
     progress: Callable[[int, str], None]
     is_dry: bool = False
+    copies: Collection[str] = ()
 
     def __post_init__(self) -> None:
         self.known = read_catalog(self.store, self.index, self.now)
@@ -221,6 +223,25 @@ class OriginalsMirror:
         for documents in self._read_stored(namespace, self.index.deleted_refs(namespace, after)):
             self.index.add_deleted(namespace, documents)
 
+    def omit_copies(self, namespace: str, preferred: str, request: CollectionRequest) -> None:
+        """Remove from the index the documents whose `_id` another collection has or had. Call this last.
+
+        `request` is the one with which `run` has read the `preferred` collection.
+        """
+        if request.only:
+            for part in batch_by_size((document for document, _ in self.index.documents(namespace)), len):
+                self._load_versions(preferred, request.layout, part)
+        self.index.omit_copies(namespace, preferred)
+
+    def _load_versions(self, namespace: str, layout: CollectionLayout, documents: Sequence[bytes]) -> None:
+        """Add the stored versions of some documents to the index."""
+        store = self.store
+        groups = store.classify(layout, documents, self._registry)
+        if refs := [original.ref for group in groups for original in group]:
+            bounds = table.bounds_around(namespace, refs)
+            ids = list(map(identity_of, documents))
+            self.index.add_stored(table.read_refs(store.stores, store.dataset, bounds, self.now, ids))
+
     def _read_stored(self, namespace: str, refs: Iterable[VersionReference]) -> Iterator[dict[str, bytes]]:
         readable_refs = (ref for ref in refs if not ref.vault or self.store.confidential.vault)
         for part in batch_by_size(readable_refs, size_of):
@@ -255,7 +276,8 @@ class OriginalsMirror:
         record = StubRecord(self.store.stores.warm)
         if ledger.has_trimmed(self.store.stores):
             self.server.require_stubs_readable()
-        if trimmed_namespaces := list_trimmed(stubs, record, self.server.names):
+        untrimmed = {name for name in self.copies if not self.server.has_stubs(name)} - record.identities().keys()
+        if trimmed_namespaces := sorted(set(list_trimmed(stubs, record, self.server.names)) - untrimmed):
             self._stubs_uuid = self._read_stubs_uuid()
             require_matching(stubs, record, "follow", trimmed_namespaces, is_dry=self.is_dry)
         self._are_stubs_checked = True
@@ -298,11 +320,7 @@ class OriginalsMirror:
 
         # For a filtered request, `run` has not loaded the collection's stored versions into the index.
         if request.only:
-            groups = store.classify(request.layout, part, self._registry)
-            refs = [original.ref for group in groups for original in group]
-            if refs:
-                bounds = table.bounds_around(namespace, refs)
-                self.index.add_stored(table.read_refs(store.stores, store.dataset, bounds, self.now, list(by_id)))
+            self._load_versions(namespace, request.layout, part)
 
         stored = self.index.versions(namespace, by_id)
         differing = (document for identity, document in by_id.items() if stored.get(identity) != digest_of(document))

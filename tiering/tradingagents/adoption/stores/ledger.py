@@ -1,10 +1,10 @@
-"""Migration state in the table `tiering.adopted`: the watermarks of each source, and the switchover."""
+"""Migration state in the table `tiering.adopted`: the databases, their watermarks, and the switchover."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -12,6 +12,7 @@ from tiering.errors import PermanentError
 from tiering.stores.ledger.adopted import delete_adopted_value
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
+from tiering.tradingagents.adoption.plan.databases import DatabaseRole, DatabaseRoles
 from tiering.tradingagents.adoption.stores.mongo import Watermark
 from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.stores.ledger import ALL, put_value, read_value
@@ -101,6 +102,20 @@ def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
     for collection, by_database in state.marks.items():
         marks[collection] = {database: mark.as_plain() for database, mark in by_database.items()}
     put_value(stores, address, "followed", {"rounds": state.rounds, "marks": marks})
+
+
+def read_roles(stores: Stores) -> DatabaseRoles | None:
+    """Return the databases of the last complete pass, or None if none has recorded them."""
+    record = read_value(stores, ALL, "databases")
+    if not record:
+        return None
+    roles = {name: DatabaseRole(role) for name, role in record["roles"].items()}
+    return DatabaseRoles(roles, tuple(record["kept"]), record["newest_ids"], record["is_chosen"])
+
+
+def put_roles(stores: Stores, roles: DatabaseRoles) -> None:
+    """Record the databases of a complete pass."""
+    put_value(stores, ALL, "databases", asdict(roles))
 
 
 def wrong_positions(stores: Stores, rows: Iterable[tuple[Any, ...]], *, removes: bool) -> int:

@@ -1,4 +1,4 @@
-"""Read-only access to the database of TradingAgents-CN: a standalone MongoDB 4.4 with data in two databases.
+"""Read-only access to the database of TradingAgents-CN: a standalone MongoDB 4.4 with data in several databases.
 
 A standalone server has no change streams, so inserts are found by `_id` and updates by timestamp fields.
 """
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote_plus, urlsplit
@@ -28,15 +28,15 @@ from tiering.stores.bson.encode import encode_document
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import iter_raw_batches
+from tiering.tradingagents.adoption.plan.databases import MAIN_DATABASE as MAIN_DATABASE
+from tiering.tradingagents.adoption.plan.databases import DatabaseRoles, assign_roles
 from tiering.tradingagents.adoption.plan.routes import CollectionRoute
+from tiering.tradingagents.adoption.stores.discovery import find_databases
 from tiering.tradingagents.originals.plan import digest_of
 from tiering.tradingagents.originals.stores.documents import CODEC as CODEC
 from tiering.tradingagents.originals.stores.documents import identity_of, is_object_id, split_documents
 from tiering.tradingagents.originals.stores.server import SourceServer
 from tiering.tradingagents.stubs.plan.comparison import MARKERS
-
-MAIN_DATABASE = "tradingagents"
-"""The database that holds bars, news and posts, regardless of MONGODB_DATABASE."""
 
 BATCH = 1000
 BATCH_BYTES = 2 << 20
@@ -160,13 +160,32 @@ class DocumentSource(Protocol):
 
 
 class PlatformServer:
-    """The platform's MongoDB server. Connects on first use."""
+    """The platform's MongoDB server. Connects on first use. Until `discover`, it has only the named databases."""
 
     def __init__(self, url: SecretStr, databases: Sequence[str]) -> None:
-        self.databases = tuple(dict.fromkeys((MAIN_DATABASE, *databases)))
+        self.named = tuple(databases)
+        self.roles = DatabaseRoles.of_names(databases)
         self.address = urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
         self.server = SourceServer(url, "the platform's MongoDB", self.databases)
         self._kept = LazyClient(url, "the platform's MongoDB", appname="tiering adopt", serverSelectionTimeoutMS=10_000)
+
+    @property
+    def databases(self) -> Sequence[str]:
+        """The databases whose originals are kept."""
+        return self.roles.kept
+
+    def discover(self, previous: DatabaseRoles | None = None, choice: str = "") -> None:
+        """Find the platform's databases, and read them from now on. Raises like `assign_roles`."""
+        previous = previous or DatabaseRoles()
+        found = find_databases(self._kept.get(), {*self.named, *previous.kept, choice})
+        self.roles = assign_roles(found, self.named, previous, choice)
+        self.server.names = list(self.databases)
+
+    def user_ids(self, database: str) -> dict[str, str]:
+        """Map the names of a database's users to their ids."""
+        with map_errors("read", "users"):
+            users = self._by_database("users")[database].find({}, ["username"]).sort("_id", ASCENDING)
+            return {str(user.get("username")): str(user["_id"]) for user in users}
 
     def collections(self) -> list[CollectionStats]:
         """List the non-empty collections, sorted by name."""
@@ -189,13 +208,20 @@ class PlatformServer:
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
-        """Yield a collection's documents from each database: in `_id` order, or unordered if filtered."""
+        """Yield a collection's documents from each of its sources: in `_id` order, or unordered if filtered."""
         with map_errors("read", collection):
-            for name, coll in self._by_database(collection).items():
+            preferred: list[Collection[dict[str, Any]]] = []
+            for name in self.roles.sources_of(collection):
+                coll = self._by_database(collection)[name]
                 where = (filters or {}).get(name)
                 cursor = coll.find(where or {}, fields, batch_size=_batch_size(coll))
                 # The server would sort a filtered result in memory, which is limited.
-                yield from map(with_object_id, cursor if where else cursor.sort("_id", ASCENDING))
+                documents: Iterator[dict[str, Any]] = cursor if where else cursor.sort("_id", ASCENDING)
+                for other in preferred:
+                    documents = _without_copies(documents, other)
+                yield from map(with_object_id, documents)
+                if coll.estimated_document_count():
+                    preferred.append(coll)
 
     def poll(self, route: CollectionRoute, previous: Mapping[str, Watermark]) -> tuple[dict[str, Watermark], Filters]:
         """Take a collection's watermark in each database, with a filter for what may have changed since `previous`."""
@@ -271,6 +297,17 @@ def id_key(document: Mapping[str, Any]) -> bytes:
     return edit.split_fields(encode_document({"_id": document["_id"]}))[b"_id"]
 
 
+def _without_copies(
+    documents: Iterator[dict[str, Any]], preferred: Collection[dict[str, Any]]
+) -> Iterator[dict[str, Any]]:
+    """Yield the documents whose `_id` another collection lacks."""
+    size = _batch_size(preferred)
+    while batch := list(islice(documents, size)):
+        ids = [document["_id"] for document in batch]
+        copied = set(map(id_key, preferred.find({"_id": {"$in": ids}}, ["_id"])))
+        yield from (document for document in batch if id_key(document) not in copied)
+
+
 def _batch_size(collection: Collection[dict[str, Any]]) -> int:
     return min(BATCH, 1 + BATCH_BYTES // (mean_document_bytes(collection) or 1))
 
@@ -338,7 +375,7 @@ def platform_of(source: str) -> PlatformServer:
 
 
 def platform_at(url: SecretStr | None) -> PlatformServer:
-    """Locate the platform's database from a URL whose path is MONGODB_DATABASE. Raises SettingsError if unset."""
+    """Locate the platform's server from a URL, whose path may name a database. Raises SettingsError if unset."""
     if url is None or not url.get_secret_value():
         hint = "Set TIERING_PLATFORM_URL: mongodb://user:password@host:27017/tradingagents?authSource=admin."
         raise SettingsError("find", "the platform's MongoDB", "no URL is configured", hint)

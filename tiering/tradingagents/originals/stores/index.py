@@ -76,6 +76,12 @@ class VersionIndex:
         for table in ("stored", "trimmed", "seen"):
             self._database.execute(f"DELETE FROM {table} WHERE namespace = ?", (namespace,))
 
+    def omit_copies(self, namespace: str, preferred: str) -> None:
+        """Make `documents` leave out those whose `_id` is stored or was seen in another collection."""
+        for table in ("stored", "seen"):
+            exists = f"EXISTS (SELECT 1 FROM {table} p WHERE p.namespace = ? AND p.id = seen.id)"
+            self._database.execute(f"DELETE FROM seen WHERE namespace = ? AND {exists}", (namespace, preferred))
+
     def unseen_refs(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the last version of each document that is neither seen nor marked as deleted."""
         return self._select_refs("latest", "deleted IS NULL", namespace)
