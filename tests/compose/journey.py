@@ -126,23 +126,24 @@ def read_monitor_times(host: Host) -> list[float]:
 def test_install(host: Host, twin: Twin) -> None:
     host.engine.clear()
     host.clone()
-    backups = host.checkout.with_name("backups")
-    shutil.rmtree(backups, ignore_errors=True)
-    backups.mkdir()
-    os.chown(backups, IMAGE_USER, IMAGE_USER)
     shutil.copy(POLICY, host.checkout / POLICY_IN_CHECKOUT)
     host.run(MAKE_ENV)
-    with host.env_file.open("a") as file:
-        file.write(f"TIERING_BACKUP_DIR={backups}\nTIERING_FAN_OUT=3\n")
-    (initialize,) = re.findall(r"`(compose run [^`]+ backups init)`", (host.checkout / GUIDE).read_text())
-    host.run(initialize)
     host.run(UP)
-
     seed, run, explain = FIRST_MOVE
     host.run(seed)
     twin.copy_seeded_bars()
     assert "Completed" in host.run(run)
     assert "warm" in host.run(explain)
+
+
+def test_backups_leave_the_disk(host: Host) -> None:
+    backups = host.checkout.with_name("backups")
+    shutil.rmtree(backups, ignore_errors=True)
+    backups.mkdir()
+    os.chown(backups, IMAGE_USER, IMAGE_USER)
+    with host.env_file.open("a") as file:
+        file.write(f"TIERING_BACKUP_DIR={backups}\nTIERING_FAN_OUT=3\n")  # the latter must outlive the host
+    host.run(*re.findall(r"`(compose run [^`]+ backups init[^`]*)`", (host.checkout / GUIDE).read_text()))
 
 
 def test_ui_behind_a_tunnel() -> None:
