@@ -131,7 +131,7 @@ def test_install(host: Host, twin: Twin) -> None:
     host.run(UP)
     seed, run, explain = FIRST_MOVE
     host.run(seed)
-    twin.copy_seeded_bars()
+    twin.copy_seeded_rows()
     assert "Completed" in host.run(run)
     assert "warm" in host.run(explain)
 

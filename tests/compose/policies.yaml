@@ -5,6 +5,7 @@ market_data: {hot_to_warm: 7d, warm_to_cold: 2y, retention: 10y}
 schedules:
   hot-to-warm/market-data: off
   warm-to-cold/market-data: off
+  expire/market-data: off
   backup/postgresql-full: off
   backup/mongodb-full: off
   backup/redis-full: off

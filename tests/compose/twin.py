@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-import shlex
 from datetime import UTC, datetime, timedelta
 
 from tests.compose.host import Host
@@ -12,7 +11,7 @@ from tests.support.setups.installation import Installation
 
 AGE_DAYS = {"hot": 0, "warm": 100, "cold": 1000}
 SEEDED = "any"
-"""In place of a tier, for the bars whose times `tiering seed` has chosen."""
+"""In place of a tier, for the rows whose times `tiering seed` has chosen."""
 
 COLUMNS = {
     "market_bars": "symbol, market, timeframe, open, high, low, close, volume, amount, source",
@@ -58,10 +57,10 @@ class Twin:
     def replace(self, tiers: dict[str, str]) -> None:
         self._file.write_text(json.dumps(tiers))
 
-    def copy_seeded_bars(self) -> None:
-        rows = Application(self._host).sql(f"SELECT {as_line('market_bars')} FROM hot.market_bars")
-        assert rows
-        self.replace({line: SEEDED for (line,) in rows})
+    def copy_seeded_rows(self) -> None:
+        lines = self._read_tier("hot")
+        assert lines
+        self.replace(dict.fromkeys(lines, SEEDED))
 
     def write(self, tier: str, people: list[str]) -> None:
         """Add rows and documents that are due for a tier; unless that is the hot one, on a day of their own."""
@@ -86,7 +85,8 @@ class Twin:
         """Compare all tiers together through a query, and the hot and warm ones directly. The rest is thus cold."""
         tiers = self.read()
         statement = " UNION ALL ".join(f"SELECT {as_line(dataset)} AS line FROM {dataset}" for dataset in COLUMNS)
-        answer = self._host.run(f"compose exec worker tiering query --out - {shlex.quote(statement)}")
+        self._file.with_name("all.sql").write_text(statement)
+        answer = self._host.run("compose exec worker tiering query --out - - < ../all.sql")
         _require_same("all tiers", [row["line"] for row in csv.DictReader(answer.splitlines())], list(tiers))
         for tier in ("hot", "warm"):
             found = [line for line in self._read_tier(tier) if tiers.get(line) != SEEDED]
