@@ -7,6 +7,9 @@ name: tiering
 
 x-logging: &logging {driver: json-file, options: {max-size: 10m, max-file: "3"}} # by default, Docker never rotates logs
 
+# Docker gives the proxy of ~/.docker/config.json to every container. This is for those that need none.
+x-no-proxy: &no-proxy {http_proxy: "", https_proxy: "", HTTP_PROXY: "", HTTPS_PROXY: ""}
+
 x-redis: &redis
   image: &redis-image redis:8.8.0
   network_mode: host # a cluster announces its nodes' addresses, which must be the same inside and outside
@@ -258,6 +261,7 @@ services:
     image: chrislusf/seaweedfs:4.48
     command: mini -dir=/data -master.telemetry=false -s3.autoCreateBucket=false
     environment:
+      <<: *no-proxy
       AWS_ACCESS_KEY_ID: tiering
       AWS_SECRET_ACCESS_KEY: ${S3_SECRET_KEY:?set S3_SECRET_KEY}
     ports: ["127.0.0.1:8333:8333"]
@@ -283,7 +287,7 @@ services:
     depends_on: {prefect-database: {condition: service_completed_successfully}}
     ports: ["127.0.0.1:4200:4200"]
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request; urllib.request.urlopen('http://127.0.0.1:4200/api/health')"]
+      test: [CMD, env, "no_proxy=*", python, -c, "import urllib.request; urllib.request.urlopen('http://127.0.0.1:4200/api/health')"]
       interval: 5s
       timeout: 10s
       retries: 60
@@ -368,6 +372,7 @@ services:
     network_mode: host
     entrypoint: [sh, -c, 'GF_SECURITY_ADMIN_USER="$${LOGIN%%:*}" GF_SECURITY_ADMIN_PASSWORD="$${LOGIN#*:}" exec /run.sh']
     environment:
+      <<: *no-proxy
       LOGIN: ${TIERING_MONITOR_LOGIN:-}
       GF_SERVER_HTTP_ADDR: 127.0.0.1
       GF_ANALYTICS_REPORTING_ENABLED: "false"
