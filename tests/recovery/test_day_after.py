@@ -4,7 +4,7 @@ import re
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -14,6 +14,7 @@ from tests.recovery.sites import CLASSES, write_policy
 from tests.support.setups.archived import ARCHIVERS, archived
 from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until
+from tiering import errors
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.postgres.backups import PostgresBackups
@@ -69,9 +70,15 @@ def lose_volume(site, store, server):
     stop = threading.Event()
     with site.entered():
         service = ARCHIVERS[store](lambda _: None, full=False)
+
+    def archive():
+        while not stop.wait(0.1):
+            with suppress(errors.AccessDenied):  # a new server answers before it has its user
+                service.run(stop)
+
     with ThreadPoolExecutor(1) as pool, ExitStack() as until_end:
         until_end.callback(stop.set)
-        running = pool.submit(service.run, stop)
+        running = pool.submit(archive)
         site.ok("heartbeat", "--seconds", 1)
         wait_until(service.is_ready, "the archiver runs")
         site.stack.kill(server)

@@ -99,6 +99,7 @@ class RestoredStore:
         directory: the restored files; None for servers.
         facts: further values that checks and probes need.
         databases: the URLs for `hot_pg` and `warm_pg`, if they were restored under other names.
+        remarks: what a real recovery would lack or need, although the scratch server runs.
     """
 
     store: StoreName
@@ -109,6 +110,7 @@ class RestoredStore:
     backup_id: str
     facts: Mapping[str, object] = field(default_factory=dict)
     databases: Mapping[str, SecretStr] = field(default_factory=dict)
+    remarks: Sequence[str] = ()
 
 
 @dataclass(frozen=True)

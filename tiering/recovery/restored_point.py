@@ -75,6 +75,8 @@ class RestoredPoint:
                 self._servers.push(stack.pop_all())
                 self.copies[backups.subject] = copy
                 self._backups[backups.subject] = backups
+                if self._is_latest:
+                    self._run.notes += [f"{backups.subject}: {remark}" for remark in copy.remarks]
         return self.copies.get(backups.subject)
 
     def verify(self, source: str) -> None:

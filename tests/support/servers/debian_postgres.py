@@ -72,7 +72,7 @@ class DebianServer(ExitStack):
 
     def start(self, directory, *options):
         chown_to_nobody([directory, *directory.rglob("*")])
-        command = self._command("postgres", "-D", directory, "-p", str(self.port), "-k", self.directory, *options)
+        command = self._command("postgres", "-D", directory, "-p", str(self.port), *self.socket_options(), *options)
         self._process = spawn(command)
         self.callback(stop_process, self._process, signal.SIGQUIT, 60.0)
 
@@ -82,6 +82,9 @@ class DebianServer(ExitStack):
                 return self.sql("SELECT 1")
 
         wait_until(is_open, "PostgreSQL answers")
+
+    def socket_options(self):
+        return "-k", self.directory
 
     def stop(self, how):
         stop_process(self._process, how, 60.0)

@@ -207,7 +207,10 @@ class MongoBackups(StoreBackups):
             backup = self.catalogue.entry(result.backup_id).backup
             # A dump without an oplog is certain to have only the writes from before its start.
             complete_at = backup.began_at if is_standalone(backup) else at
-            yield RestoredStore(self.store, self.source, complete_at, url, None, result.backup_id, facts)
+            remarks = list(_describe_omissions(result))
+            yield RestoredStore(
+                self.store, self.source, complete_at, url, None, result.backup_id, facts, remarks=remarks
+            )
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
@@ -339,9 +342,14 @@ def _describe_first_gap(backup: Backup, logs: Sequence[LogRange]) -> list[str]:
     return [f"{reach} to {later_ranges[0].begins}"] if later_ranges else []
 
 
-def _remarks_on(result: RestoredServer, *, holds_ttl: bool) -> Iterator[str]:
+def _describe_omissions(result: RestoredServer) -> Iterator[str]:
+    yield "users, roles and server settings are not restored: the destination needs its own"
     if result.left_out:
         yield f"NOT restored, because time series collections are not backed up: {', '.join(result.left_out)}"
+
+
+def _remarks_on(result: RestoredServer, *, holds_ttl: bool) -> Iterator[str]:
+    yield from _describe_omissions(result)
     if result.untouched:
         yield f"left as they were: {', '.join(result.untouched)}"
     counts = ", ".join(f"{plural(count, 'document')} of {namespace}" for namespace, count in result.expiring.items())

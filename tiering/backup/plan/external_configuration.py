@@ -36,6 +36,11 @@ class ExternalConfiguration:
     settings: dict[str, ServerSetting] = field(default_factory=dict)
 
 
+def is_on(value: str) -> bool:
+    """Parse a Boolean setting. PostgreSQL accepts any unambiguous prefix."""
+    return value.lower() in ("on", "1", "t", "tr", "tru", "true", "y", "ye", "yes")
+
+
 def format_settings(settings: dict[str, ServerSetting]) -> tuple[list[str], list[str]]:
     """Return lines for postgresql.conf, and the names of the machine-specific settings, which are commented out."""
     lines = []

@@ -71,6 +71,7 @@ log = logging.getLogger(__name__)
 
 BEATS_MAX = 200_000
 
+_LOGINS_UNTESTED = "logins were not tested; a recovered server has the passwords of its recovery target"
 _RUNNING_SERVER = "a PostgreSQL data directory with a running server"
 
 
@@ -171,7 +172,7 @@ class PostgresBackups(StoreBackups):
         self._require_free(place, is_approved=is_approved)
         with directories.raising_access_denied(place), data_directory.stage(directory) as staged:
             with directories.reporting_unchanged(place):
-                result = self._result(self._restore_primary(at, staged))
+                result = self._result(self._restore_primary(at, staged, Path(place)))
                 remarks = data_directory.hand_over(staged, data_directory.find_owner(directory))
                 self._require_free(place, is_approved=is_approved)  # a server may have been started meanwhile
             previous = data_directory.put_in_place(staged, directory)
@@ -183,10 +184,10 @@ class PostgresBackups(StoreBackups):
             raise HeldError("recover", place, contents, "Replacing it requires approval.")
         self.require_replaceable(place)
 
-    def _restore_primary(self, at: datetime, into: Path) -> RestoredDirectory:
+    def _restore_primary(self, at: datetime, into: Path, destination: Path) -> RestoredDirectory:
         restored = restore_directory(
             self.catalogue, RecoveryTarget(TargetKind.TIME, at, timeline=self._timeline_number()), into, self.source,
-            _pg_tools(), purpose=RestorePurpose.PRIMARY, incarnation=self.choose_cluster(at),
+            _pg_tools(), purpose=RestorePurpose.PRIMARY, incarnation=self.choose_cluster(at), destination=destination,
         )  # fmt: skip
         mark_as_replacement(restored.directory)
         return restored
@@ -220,7 +221,10 @@ class PostgresBackups(StoreBackups):
             with scratch.start(result.directory, *_login_of(base)) as server:
                 check_target_reached(result, server)
                 facts = {"stop": lsn_text(result.moment.stop), "timeline": result.moment.timeline, "backup": base.facts}
-                yield RestoredStore(self.store, self.source, at, server.url(), None, base.backup_id, facts)
+                remarks = (*result.remarks, _LOGINS_UNTESTED)
+                yield RestoredStore(
+                    self.store, self.source, at, server.url(), None, base.backup_id, facts, remarks=remarks
+                )
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:

@@ -18,15 +18,18 @@ from tiering.backup.plan.external_configuration import (
     ExternalConfiguration,
     ServerSetting,
     format_settings,
+    is_on,
 )
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import Backup
 
 log = logging.getLogger(__name__)
 
+RULES_FILE = "pg_hba.conf"
+
 _FACT = "configuration_v1"
 _LOOPBACK_RULES = """\
-# Written by `tiering restore`: the backup does not have the original's rules.
+# Written by `tiering restore`: the original's rules are missing, or cannot work here.
 local all all peer
 host all all 127.0.0.1/32 scram-sha-256
 """
@@ -46,7 +49,7 @@ def save_configuration(vault: Vault, backup: Backup, configuration: ExternalConf
 
 
 def list_left_out(backup: Backup) -> list[str]:
-    """List what a physical backup is known to lack."""
+    """List what a backup is known to lack."""
     return cast(list[str], backup.facts.get("left_out", []))
 
 
@@ -61,34 +64,45 @@ def verify_configuration(vault: Vault, backup: Backup) -> None:
         log.warning("the saved configuration of %s is lost: %s. Take a new backup.", backup.backup_id, exc.cause)
 
 
-def restore_configuration(vault: Vault, backup: Backup, directory: Path) -> list[str]:
-    """Complete the configuration files of a restored directory, and describe how they differ from the original's."""
+def load_configuration(vault: Vault, backup: Backup, directory: Path) -> tuple[ExternalConfiguration, list[str]]:
+    """Read the configuration for a restored directory, and describe how it will differ from the original's."""
     remarks = []
     try:
         configuration = _read_configuration(vault, backup)
     except (errors.CorruptCopy, errors.NotFound, errors.KeyMissing) as exc:  # the data is still worth restoring
         configuration = ExternalConfiguration()
         remarks.append(f"the configuration from outside the data directory is lost: {exc.cause}")
+    if configuration.files.get(SETTINGS_FILE) is None and not (directory / SETTINGS_FILE).exists():
+        remarks.append(f"the backup has no {SETTINGS_FILE}, so its settings have their defaults")
+
+    _, disabled_names = format_settings(configuration.settings)
+    if disabled_names:
+        remarks.append(f"review these settings, which are comments in {SETTINGS_FILE}: {', '.join(disabled_names)}")
+    if "ssl" in disabled_names and is_on(configuration.settings["ssl"].value):
+        remarks.append("WARNING: TLS was turned on outside the data directory, and is off until you do that again")
+    return configuration, remarks
+
+
+def restore_configuration(configuration: ExternalConfiguration, directory: Path) -> list[str]:
+    """Complete the configuration files of a restored directory. Return a remark if it gets new rules."""
     for name, text in configuration.files.items():
         if text is not None:
             # The data directory may have a file of this name, but the original server did not use it.
             _write(directory / name, "w", text)
-    if not (directory / SETTINGS_FILE).exists():
-        remarks.append(f"the backup has no {SETTINGS_FILE}, so its settings have their defaults")
-
-    lines, disabled_names = format_settings(configuration.settings)
+    lines, _ = format_settings(configuration.settings)
     if lines:
         heading = "# Written by `tiering restore`: the settings from outside the data directory."
         _write(directory / SETTINGS_FILE, "a", "\n".join(["", heading, *lines, ""]))
-    if disabled_names:
-        remarks.append(f"review these settings, which are comments in {SETTINGS_FILE}: {', '.join(disabled_names)}")
 
     # PostgreSQL does not start with a pg_hba.conf that is missing or has no entries.
-    rules = directory / "pg_hba.conf"
-    if not rules.exists() or not rules.stat().st_size:
-        _write(rules, "w", _LOOPBACK_RULES)
-        remarks.append("pg_hba.conf is new, and allows only peer logins and passwords from 127.0.0.1")
-    return remarks
+    rules = directory / RULES_FILE
+    return [] if rules.exists() and rules.stat().st_size else [write_loopback_rules(directory)]
+
+
+def write_loopback_rules(directory: Path) -> str:
+    """Write a pg_hba.conf for local logins, and describe it."""
+    _write(directory / RULES_FILE, "w", _LOOPBACK_RULES)
+    return f"{RULES_FILE} is new, and allows only peer logins and passwords from 127.0.0.1"
 
 
 def _read_configuration(vault: Vault, backup: Backup) -> ExternalConfiguration:

@@ -21,10 +21,12 @@ from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.plan import wal
+from tiering.backup.plan.external_configuration import format_settings
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres.clusters import choose_cluster, open_wal_scan
 from tiering.backup.postgres.disk_space import find_space_shortage
-from tiering.backup.postgres.external_configuration import list_left_out, restore_configuration
+from tiering.backup.postgres.external_configuration import list_left_out, load_configuration, restore_configuration
+from tiering.backup.postgres.machine_settings import MachineSettings
 from tiering.backup.postgres.pgbackrest.files import restore_files
 from tiering.backup.postgres.timelines import read_timelines, reserve_timeline
 from tiering.backup.postgres.wal.scan import CommitRecord, WalScan
@@ -36,7 +38,12 @@ from tiering.backup.stores.postgres.tablespaces import redirect_tablespaces
 from tiering.backup.stores.postgres.wal import UNLOGGED_ROWS
 from tiering.errors import AlreadyExists, NotFound, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
-from tiering.stores.postgres.restore_settings import allow_in_place_tablespaces, configure_recovery
+from tiering.stores.postgres.restore_settings import (
+    allow_in_place_tablespaces,
+    configure_recovery,
+    disable_foreign_paths,
+    read_settings,
+)
 from tiering.stores.servers.scratch import ScratchServer
 from tiering.stores.temporary import temporary_directory
 
@@ -103,11 +110,13 @@ def restore_directory(
     incarnation: str | None = None,
     backup_id: str | None = None,
     progress: Progress = no_progress,
+    destination: Path | None = None,
 ) -> RestoredDirectory:
     """Build a data directory that recovers to `target`. No server is started.
 
     `into` must be empty or new, on a file system with space for the whole backup chain. `incarnation` defaults to the
     cluster of `backup_id` or of the target, and `backup_id` to the newest backup that ends before the target.
+    `destination` is where the caller will move the directory.
 
     Raises:
         AlreadyExists: `into` is not empty.
@@ -157,16 +166,34 @@ def restore_directory(
         _mark_archived(into / "pg_wal")
 
         remarks = _describe_omissions(stop_point.links[-1], into)
-        # A scratch server gets settings and logins of its own.
-        if purpose is not RestorePurpose.SCRATCH:
-            remarks += restore_configuration(catalogue.vault, stop_point.links[-1], into)
-        configure_recovery(
-            into, lsn_text(stop_point.stop), stop_point.timeline, is_side_copy=purpose is not RestorePurpose.PRIMARY
-        )
-        configure_libraries(into, str(stop_point.links[-1].facts.get("preload", "")), scan.tools)
+        remarks += _configure_server(scan, stop_point, into, destination or into, purpose)
         if tablespaces:
             allow_in_place_tablespaces(into)
     return RestoredDirectory(into, stop_point, tuple(tablespaces), tuple(remarks))
+
+
+def _configure_server(
+    scan: WalScan, stop_point: ResolvedTarget, into: Path, destination: Path, purpose: RestorePurpose
+) -> list[str]:
+    """Write the configuration, and describe what it lacks. A scratch server's remarks are about a real recovery."""
+    backup = stop_point.links[-1]
+    external, remarks = load_configuration(scan.archive.catalogue.vault, backup, into)
+    # A scratch server gets settings and logins of its own.
+    if purpose is not RestorePurpose.SCRATCH:
+        remarks += restore_configuration(external, into)
+    if paths := disable_foreign_paths(into):
+        remarks.append(f"the lines that name these configuration files are commented out: {', '.join(paths)}")
+
+    # The original's settings are read before a side copy's isolation hides them.
+    _, disabled_names = format_settings(external.settings)
+    settings = {name: setting.value for name, setting in external.settings.items() if name not in disabled_names}
+    machine = MachineSettings(settings | read_settings(into), into, destination, scan.tools)
+    is_primary = purpose is RestorePurpose.PRIMARY
+    configure_recovery(into, lsn_text(stop_point.stop), stop_point.timeline, is_side_copy=not is_primary)
+    configure_libraries(into, str(backup.facts.get("preload", "")), scan.tools)
+    if purpose is RestorePurpose.SIDE_COPY:
+        return remarks + machine.adapt_side_copy()
+    return remarks + (machine.describe_for_primary() if is_primary else machine.describe_for_drill())
 
 
 def _describe_omissions(backup: Backup, directory: Path) -> list[str]:

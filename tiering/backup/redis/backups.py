@@ -35,6 +35,7 @@ from tiering.stores.redis.slots import read_topology
 from tiering.stores.redis.urls import format_node, parse_redis_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
+_OMISSIONS = "ACL users, modules and server settings are not restored: the destination needs its own"
 BEATS_MAX = 10_000
 
 
@@ -87,7 +88,7 @@ class RedisBackups(StoreBackups):
             scratch=self.scratch_dir, progress=request.progress,
         )  # fmt: skip
         backup_time = format_time(snapshot_time(backup), TimeStyle.SECOND_UTC)
-        return RestoreResult(f"{plural(keys, 'key')} as of {backup_time}, from {backup.backup_id}")
+        return RestoreResult(f"{plural(keys, 'key')} as of {backup_time}, from {backup.backup_id}; {_OMISSIONS}")
 
     @override
     def describe_contents(self, place: str) -> str | None:
@@ -107,7 +108,14 @@ class RedisBackups(StoreBackups):
             is_cluster = bool(backup.facts["is_cluster"])
             facts = {"keys": copy.keys, "expired": copy.expired, "is_cluster": is_cluster, "ended_at": backup.ended_at}
             yield RestoredStore(
-                self.store, self.source, snapshot_time(backup), copy.urls[0], None, backup.backup_id, facts
+                self.store,
+                self.source,
+                snapshot_time(backup),
+                copy.urls[0],
+                None,
+                backup.backup_id,
+                facts,
+                remarks=[_OMISSIONS],
             )
 
     @override

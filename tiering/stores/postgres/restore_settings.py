@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -71,11 +72,12 @@ _LEGACY_MARK = ("restore_command", "exit 1")
 _LEGACY_SETTINGS = {_LEGACY_MARK, ("hot_standby", "off"), ("primary_conninfo", ""), ("primary_slot_name", "")}
 
 _IN_PLACE = "allow_in_place_tablespaces = 'on'"
-_PATH_SETTING = re.compile(
-    r"\s*(?P<name>data_directory|hba_file|ident_file|include|include_if_exists|include_dir)\b"
-    r"[\s=]*('(?P<quoted>(''|[^'])*)'|(?P<bare>\S+))",
-    re.IGNORECASE,
-)
+_OVERRIDDEN = f"{SIDE_COPY}_"
+"""The prefix of the custom settings that repeat a side copy's further overrides, so that they can be undone."""
+
+_SETTING = re.compile(r"\s*(?P<name>[\w.]+)\b[\s=]*('(?P<quoted>(''|\\.|[^'\\])*)'|(?P<bare>[^\s#]+))")
+_INCLUDES = ("include", "include_if_exists", "include_dir")
+_PATH_SETTINGS = ("data_directory", "hba_file", "ident_file", *_INCLUDES)
 _INCLUDE_DEPTH_MAX = 10
 
 
@@ -94,10 +96,59 @@ def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_cop
         lines.append(f"{_COMMENT}: this is a side copy, isolated from the primary.")
         lines += [f"{name} = '{value}'" for name, value in SIDE_COPY_SETTINGS.items()]
     _write_lines(file, [*lines, _INCLUDE])
-    for name in ("postgresql.conf", "postgresql.auto.conf"):
-        _disable_foreign_paths(directory / name, directory.resolve())
+    disable_foreign_paths(directory)
     (directory / _SIGNAL).write_text(_RECOVERY.format(stop=stop, timeline=timeline))
     (directory / "standby.signal").unlink(missing_ok=True)
+
+
+def override_in_side_copy(directory: Path, overrides: Mapping[str, str]) -> None:
+    """Add settings that last until the side copy becomes the primary."""
+    file = directory / "postgresql.auto.conf"
+    lines = _read_lines(file)
+    for name, value in overrides.items():
+        quoted = value.replace("\\", "\\\\").replace("'", "''")
+        lines += [f"{_OVERRIDDEN}{name} = '{quoted}'", f"{name} = '{quoted}'"]
+    _write_lines(file, lines)
+
+
+def find_side_copy_settings(file_settings: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return what a restore has set in a side copy with these settings. Each follows the one that reveals it."""
+    settings = dict(SIDE_COPY_SETTINGS)
+    for name, value in file_settings:
+        if name.startswith(_OVERRIDDEN):
+            settings |= {name: value, name.removeprefix(_OVERRIDDEN): value}
+    return settings
+
+
+def read_settings(directory: Path) -> dict[str, str]:
+    """Return the settings in a data directory's files and their includes, except those of an earlier restore."""
+    lines = _read_if_possible(directory / "postgresql.conf")
+    lines += _without_restore_settings(_read_if_possible(directory / "postgresql.auto.conf"))
+    return dict(_expand_includes(lines, directory))
+
+
+def _expand_includes(lines: list[str], folder: Path, depth: int = 0) -> Iterator[tuple[str, str]]:
+    for name, value in map(_match_setting, lines):
+        if name in _INCLUDES and depth < _INCLUDE_DEPTH_MAX:
+            for file in _list_included(name, folder / value):
+                yield from _expand_includes(_read_if_possible(file), file.parent, depth + 1)
+        elif name:
+            yield name, value
+
+
+def _match_setting(line: str) -> tuple[str, str]:
+    """Parse a line as PostgreSQL does. The name is empty if the line sets nothing."""
+    if match := _SETTING.match(line):
+        return match["name"].lower(), match["bare"] or re.sub(r"['\\](.)", r"\1", match["quoted"])
+    return "", ""
+
+
+def _list_included(name: str, path: Path) -> list[Path]:
+    return sorted(path.glob("[!.]*.conf")) if name == "include_dir" else [path]
+
+
+def _read_if_possible(file: Path) -> list[str]:
+    return _read_lines(file) if os.path.isfile(file) and os.access(file, os.R_OK) else []
 
 
 def mark_as_replacement(directory: Path) -> None:
@@ -124,30 +175,44 @@ def allow_in_place_tablespaces(directory: Path) -> None:
     _write_lines(file, [*_read_lines(file), _IN_PLACE])
 
 
-def _disable_foreign_paths(file: Path, directory: Path, depth: int = 0) -> bool:
+def disable_foreign_paths(directory: Path) -> list[str]:
+    """Comment out the lines with which a server would use the original's data or not start; return their files."""
+    paths: list[str] = []
+    for name in ("postgresql.conf", "postgresql.auto.conf"):
+        _disable_foreign_paths(directory / name, directory.resolve(), paths)
+    return paths
+
+
+def _disable_foreign_paths(file: Path, directory: Path, paths: list[str], depth: int = 0) -> bool:
     """Comment out `data_directory` in a file and its includes: the server would start on the original's data.
 
     postgresql.auto.conf cannot override that setting. A file outside `directory` is never changed. If it has the
     setting, the result is True, and the line that includes it is commented out instead. So is any path
-    that this machine lacks, with which the server would not start.
+    that this machine lacks, with which the server would not start. The files that are lost are added to `paths`.
     """
-    if depth > _INCLUDE_DEPTH_MAX or not os.path.isfile(file) or not os.access(file, os.R_OK):
+    if depth > _INCLUDE_DEPTH_MAX:
         return False
-    lines = _read_lines(file)
+    original_lines = _read_if_possible(file)
+    lines = list(original_lines)
     is_set = False
-    disable_in = partial(_disable_foreign_paths, directory=directory, depth=depth + 1)
+    disable_in = partial(_disable_foreign_paths, directory=directory, paths=paths, depth=depth + 1)
     for number, line in enumerate(lines):
-        if match := _PATH_SETTING.match(line):
-            name = match["name"].lower()
-            path = file.parent / (match["bare"] or match["quoted"].replace("''", "'"))
-            included_files = sorted(path.glob("*.conf")) if name == "include_dir" else [path]
+        name, value = _match_setting(line)
+        if name in _PATH_SETTINGS:
+            path = file.parent / value
+            included_files = _list_included(name, path)
             if name == "data_directory" or (name.startswith("include") and any(map(disable_in, included_files))):
                 lines[number] = f"# {line}  # disabled by `tiering restore`: it sets data_directory"
                 is_set = True
             elif name != "include_if_exists" and not os.access(path, os.R_OK):
                 lines[number] = f"# {line}  # disabled by `tiering restore`: it is missing here"
                 is_set = True
-    if is_set and file.resolve().is_relative_to(directory):
+            if lines[number] != line and name != "data_directory":
+                paths.append(value)
+        elif name.startswith("lc_"):
+            # PostgreSQL rejects a missing locale even if a later line overrides it, unless both have the same spelling.
+            lines[number] = re.sub(name, name, line, count=1, flags=re.IGNORECASE)
+    if lines != original_lines and file.resolve().is_relative_to(directory):
         _write_lines(file, lines)
         return False
     return is_set
@@ -172,7 +237,7 @@ def _without_restore_settings(lines: list[str]) -> list[str]:
     own_settings = set[tuple[str, str]]()
     prefixes = [_COMMENT, _INCLUDE]
     if (SIDE_COPY, "on") in settings:
-        own_settings = set(SIDE_COPY_SETTINGS.items())
+        own_settings = set(find_side_copy_settings(settings).items())
     if _LEGACY_MARK in settings:
         own_settings = _LEGACY_SETTINGS | set(SIDE_COPY_SETTINGS.items())
         prefixes = [*prefixes, "recovery_target"]

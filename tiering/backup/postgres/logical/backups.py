@@ -15,6 +15,7 @@ from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.plan.dumps import DumpedDatabase, DumpUse, parse_dump_manifest
+from tiering.backup.postgres.external_configuration import list_left_out
 from tiering.backup.postgres.logical.take import database_urls, describe_omitted, find_dump_tools, take_dump
 from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.sources import POSTGRES_SCHEMES
@@ -109,8 +110,9 @@ class LogicalBackups(StoreBackups):
         with self._open_scratch(manifest) as urls:
             self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH)
             databases = {"hot_pg": urls[0], "warm_pg": urls[-1]}
+            remarks = [f"not in the backup: {omission}" for omission in list_left_out(backup)]
             yield RestoredStore(
-                self.store, self.source, backup.began_at, urls[0], None, backup.backup_id, {}, databases
+                self.store, self.source, backup.began_at, urls[0], None, backup.backup_id, {}, databases, remarks
             )
 
     @override

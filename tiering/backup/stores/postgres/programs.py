@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -241,6 +242,23 @@ def configure_libraries(directory: Path, preloaded: str, tools: PgTools) -> None
         file = directory / "postgresql.conf"
         line = f"shared_preload_libraries = '{','.join(libraries)}'"
         file.write_bytes(f"{line}  # written by `tiering restore`; later lines win\n".encode() + file.read_bytes())
+
+
+def is_library_installed(name: str, major: int, tools: PgTools) -> bool:
+    """Return whether any PostgreSQL of a major version has a library here. The owner may not start ours."""
+    packages = [Path(place.format(major)) for place in PACKAGES]
+    # Some distributions package pg_config separately.
+    if tools.has_library(name) or any(os.path.isfile(place.parent / "lib" / f"{name}.so") for place in packages):
+        return True
+    on_path = find_programs(major)
+    return on_path is not None and PgTools(on_path).has_library(name)
+
+
+@functools.cache
+def has_locale(name: str) -> bool:
+    """Return whether this machine has a locale. It is tried in a child, because a locale applies to all threads."""
+    command = [sys.executable, "-IS", "-c", "import locale, sys; locale.setlocale(locale.LC_ALL, sys.argv[1])", name]
+    return subprocess.run(command, capture_output=True, env=_clean_environment(), check=False).returncode == 0
 
 
 class _StreamedProcess:

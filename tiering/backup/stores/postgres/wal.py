@@ -23,7 +23,7 @@ from tiering.model.text import abbreviate
 from tiering.process.waiting import wait_while
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, map_errors
 from tiering.stores.postgres.liveness import SILENCE_SETTINGS
-from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
+from tiering.stores.postgres.restore_settings import SIDE_COPY, find_side_copy_settings
 from tiering.stores.postgres.sessions import track_session
 from tiering.stores.postgres.startup import open_session
 from tiering.stores.postgres.urls import member_urls, parse_url
@@ -171,7 +171,7 @@ class WalServer:
             query = "SELECT name, setting FROM pg_file_settings WHERE sourcefile ~ 'auto[.]conf$' ORDER BY seqno"
             file_settings = fetch(connection, query)
             # The side-copy flag is reset last, so that a retry after a crash still resets the other settings.
-            for name, our_value in reversed(SIDE_COPY_SETTINGS.items()):
+            for name, our_value in reversed(find_side_copy_settings(file_settings).items()):
                 values = [value for other, value in file_settings if other == name]
                 # The restore appended its value after the original's. A value that was changed since then stays.
                 if values[-1:] == [our_value]:
@@ -329,7 +329,7 @@ def read_segment_file(path: Path) -> tuple[SegmentHeader, bytes]:
 
 def _quote_setting(name: str, setting: str) -> sql.Composable:
     """Quote a setting for ALTER SYSTEM, which would take a list of directories in one literal for one directory."""
-    if name == "unix_socket_directories":
+    if name.endswith(("_directories", "_libraries")):
         return sql.SQL(", ").join(sql.Literal(path.strip(' "')) for path in setting.split(","))
     return sql.Literal(setting)
 
