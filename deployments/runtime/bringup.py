@@ -165,7 +165,7 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     back_up_migrated(stack, project / ".env", report)
     times.append(time.monotonic())
     services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
-    services = [name for name in services if _service_has_work(stack, name)]
+    services = [name for name in services if _service_has_work(stack.unused, name)]
     if not any(env.get("TIERING_GATEWAY_LISTEN") for env in read_variables(project / ".env")):
         services = [name for name in services if name != "gateway"]
     _start_fork_server(stack, project, services, report)
@@ -234,8 +234,8 @@ def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
     return (WORKER,)
 
 
-def _service_has_work(stack: Stack, background_service: str) -> bool:
-    return not (background_service == "mongodb-log" and "mongo" in stack.unused)
+def _service_has_work(unused: Collection[str], background_service: str) -> bool:
+    return not (background_service == "mongodb-log" and "mongo" in unused)
 
 
 def _policy_wants_service(project: Path, background_service: str) -> bool:
@@ -410,12 +410,20 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
     report(name, "up")
 
 
+def list_manual_services(stack_dir: Path, project: Path) -> list[str]:
+    """List the background services that are needed, but that `up` does not start because a server is external."""
+    unused = find_unused_services(stack_dir, project)
+    given = find_given_services(stack_dir, project / ".env") - unused
+    names = [name for name in MANUAL_COMMANDS if BACKGROUND_SERVICES[name] & given]
+    return [name for name in names if _service_has_work(unused, name) and _policy_wants_service(project, name)]
+
+
 def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
     for name, command in MANUAL_COMMANDS.items():
         if (
             services
             and name not in services
-            and _service_has_work(stack, name)
+            and _service_has_work(stack.unused, name)
             and _policy_wants_service(project, name)
         ):
             report(name, f"not started, because it would use an external server: run `tiering {command}`")

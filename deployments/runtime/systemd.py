@@ -1,22 +1,30 @@
-"""The systemd unit that runs `tiering up --foreground` at boot."""
+"""The systemd units that run `tiering up --foreground` at boot, and the services that it leaves to the operator."""
 
 from __future__ import annotations
 
 import os
 import pwd
 import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+from deployments.runtime.bringup import MANUAL_COMMANDS, list_manual_services
+from tiering.backup import sources_of
 from tiering.embedded import inherited_environment
-from tiering.errors import BadArgument
-from tiering.settings import read_variables
+from tiering.errors import BadArgument, SettingsError
+from tiering.model.backup import StoreName
+from tiering.settings import load_settings, read_variables
 
 ENVIRONMENT_FILE = "/etc/default/tiering"
+MAIN_UNIT = "tiering.service"
+UNIT_NAMES = {"postgresql-log": "tiering-wal", "mongodb-log": "tiering-oplog", "heartbeat": "tiering-heartbeat"}
 
 UNIT = """\
 [Unit]
-Description=Tiering
-Wants=network-online.target
+Description={description}
+Wants={wants}
 After=network-online.target
 RequiresMountsFor={mounts}
 StartLimitIntervalSec=0
@@ -30,7 +38,7 @@ EnvironmentFile={environment_file}
 ExecStart={command}
 Restart=on-failure
 RestartSec=15
-# Only the supervisor gets SIGTERM; it stops the workers before their databases. 130: stopped during startup.
+# Only the main process gets SIGTERM; `up` stops the workers before their databases. 130: stopped during startup.
 KillMode=mixed
 TimeoutStopSec=300
 SuccessExitStatus=130
@@ -43,24 +51,66 @@ WantedBy=multi-user.target
 """
 
 
-def write_current_unit(directory: Path) -> tuple[str, list[str]]:
-    """Write the unit for this user and working directory. Also return the shell's variables that `.env` lacks."""
+def write_current_units(directory: Path) -> tuple[dict[str, str], list[str]]:
+    """Write the units for this user and directory, by name. Also return the shell's variables that `.env` lacks."""
     lines, exported = read_variables()
     names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
     names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
     user = pwd.getpwuid(os.geteuid()).pw_name
     path = inherited_environment().get("PATH", os.defpath)
-    unit = write_unit(sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names))
-    return unit, names
+    write = partial(
+        write_unit, sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names)
+    )
+    units = {name: write(command=command) for name, command in _list_service_commands(directory).items()}
+    # Not PartOf: each restart of the main unit would interrupt the archivers.
+    return {MAIN_UNIT: write(wants=list(units)), **units}, names
 
 
-def write_unit(python: str, project: Path, stack_dir: Path, user: str, path: str, *, needs_variables: bool) -> str:
-    """Write the text of the unit.
+def _list_service_commands(stack_dir: Path) -> dict[str, list[str]]:
+    """Return the command of each further unit. Each server has an archiver of its own."""
+    commands: dict[str, list[str]] = {}
+    for service in list_manual_services(stack_dir, Path.cwd()):
+        words = MANUAL_COMMANDS[service].split()
+        sources: list[str] = []
+        with suppress(SettingsError):  # before the first `tiering up`, the embedded servers have no URLs
+            sources = list(sources_of(load_settings(), StoreName(words[1]))) if words[0] == "stream" else []
+        if len(sources) > 1:
+            commands |= {f"{UNIT_NAMES[service]}-{source}.service": [*words, "--source", source] for source in sources}
+        else:
+            commands[f"{UNIT_NAMES[service]}.service"] = words
+    return commands
+
+
+def save_units(units: Mapping[str, str], directory: Path) -> None:
+    """Save units as files; raise BadArgument if the directory cannot be written."""
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        for name, text in units.items():
+            (directory / name).write_text(text, encoding="utf-8")
+    except OSError as exc:
+        hint = "Choose a directory of your own, and copy the units from there with sudo."
+        raise BadArgument("save the systemd units in", str(directory), str(exc.strerror), hint) from exc
+
+
+def write_unit(
+    python: str,
+    project: Path,
+    stack_dir: Path,
+    user: str,
+    path: str,
+    *,
+    needs_variables: bool,
+    command: Sequence[str] = (),
+    wants: Sequence[str] = (),
+) -> str:
+    """Write the text of a unit.
 
     Args:
         python: the interpreter of our virtual environment.
         path: the value of PATH.
         needs_variables: the service must not start without ENVIRONMENT_FILE.
+        command: the arguments of `tiering`; by default, those of the supervisor.
+        wants: the units that start with this one.
 
     Raises:
         BadArgument: a unit cannot name one of the paths.
@@ -69,8 +119,10 @@ def write_unit(python: str, project: Path, stack_dir: Path, user: str, path: str
         if not text.isprintable() or text.endswith((" ", "\\")):
             cause = "it has a control character, or ends with a space or a backslash"
             raise BadArgument("write a systemd unit for", repr(text), cause, "Use another directory.")
-    arguments = ["-P", "-m", "tiering.cli", "up", "--foreground", "--dir", str(stack_dir)]
+    arguments = ["-P", "-m", "tiering.cli", *(command or ["up", "--foreground", "--dir", str(stack_dir)])]
     return UNIT.format(
+        description=" ".join(["Tiering", *command]),
+        wants=" ".join(["network-online.target", *wants]),
         mounts=f"{_quote(str(project))} {_quote(str(stack_dir))}",
         user=user,
         project=str(project).replace("%", "%%"),

@@ -1,12 +1,15 @@
 """`tiering systemd`."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
-from deployments.runtime.systemd import write_unit
+from deployments.runtime.systemd import save_units, write_unit
+from tests.support.difficult import TEXTS, covers
+from tests.support.setups.installation import Installation
 from tests.support.wait import run_program
 from tiering.errors import BadArgument
 from tiering.launch import command_of
@@ -25,6 +28,51 @@ def test_exported_settings_are_named_and_required_but_not_printed(tmp_path):
     assert "EnvironmentFile=/etc/default/tiering\n" in unit
     assert "not in .env: TIERING_HOT_PG_URL." in note
     assert "hunter2" not in unit + note
+
+
+OWN_SERVERS = """
+TIERING_HOT_PG_URL=postgresql://app@127.0.0.1:1/hot
+TIERING_WARM_PG_URL=postgresql://app@127.0.0.1:2/warm
+TIERING_HOT_MONGO_URL=mongodb://127.0.0.1:3/app
+TIERING_S3_URL=http://127.0.0.1:4
+"""
+
+
+def list_commands(site):
+    """Return the command of each unit that `tiering systemd` saves."""
+    files = [site.directory / name for name in site.ok("systemd", "--into", "units").out.split()]
+    return {file.stem: re.search("tiering.cli (.*)", file.read_text())[1] for file in files}
+
+
+def test_each_service_that_up_does_not_start_gets_a_unit(tmp_path):
+    site = Installation(tmp_path)
+    site.set_policy()
+    assert list(list_commands(site)) == ["tiering"]
+
+    (tmp_path / ".env").write_text(OWN_SERVERS)
+    commands = list_commands(site)
+
+    assert commands.pop("tiering").startswith("up --foreground")
+    assert commands == {
+        "tiering-wal-hot": "stream postgresql --source hot",
+        "tiering-wal-warm": "stream postgresql --source warm",
+        "tiering-oplog": "stream mongodb",
+        "tiering-heartbeat": "heartbeat",
+    }
+    printed = site.ok("systemd")
+    assert re.search("Wants=(.*)", printed.out)[1].split()[1:] == [f"{name}.service" for name in commands]
+    assert "--into" in printed.err
+    assert site.tiering("systemd", "--into", ".env").code == 2
+    assert not (tmp_path / ".stack").exists()
+
+
+@covers("deployments/runtime/systemd.py:save_units")
+def test_a_saved_unit_names_its_directory_exactly(tmp_path):
+    for text in filter(str.isprintable, TEXTS.values()):
+        project = Path(f"/srv/{text}/project")
+        unit = write_unit("/usr/bin/python3", project, project, "ada", "/bin", needs_variables=False)
+        save_units({"tiering.service": unit}, tmp_path)
+        assert f"WorkingDirectory={project}\n" in (tmp_path / "tiering.service").read_text("utf-8").replace("%%", "%")
 
 
 def test_a_path_cannot_add_a_line():

@@ -58,7 +58,7 @@ def test_the_quickstart(directory):
         shell.follow("../getting-started/prefect-ui", heading)
 
 
-@follows("../guides/production", "1. Configure", "2. Install and check", "3. Start the schedules")
+@follows("../guides/production", "1. Configure", "2. Install and check", "3. Start the schedules", "4. Start at boot")
 def test_going_to_production(fresh_settings):
     page = "../guides/production"
     with open_shop() as shop, http_receiver() as (webhook_port, _):
@@ -78,4 +78,5 @@ def test_going_to_production(fresh_settings):
         shop.extend_policy(page, "1. Configure")
         shell.follow(page, "2. Install and check")
         shell.follow(page, "3. Start the schedules")
+        shell.follow(page, "4. Start at boot")
         assert shop.sql("SELECT count(*) FROM orders") == [(1464,)]

@@ -88,19 +88,31 @@ def up(
         supervisor.Supervisor(directory).run()
 
 
-def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """Print a systemd unit that starts everything at boot.
+def systemd_unit(
+    directory: Directory = DEFAULT_DIRECTORY,
+    into: Annotated[Path | None, typer.Option(help="Save all units in this directory.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Write the systemd units that start everything at boot.
 
-    The unit runs `tiering up --foreground` in the current directory, as the current user. Save it as
-    /etc/systemd/system/tiering.service. See docs/guides/unattended.md.
+    tiering.service runs `tiering up --foreground` in the current directory, as the current user. With servers of your
+    own, it also starts a unit for each archiver and for the heartbeat. Without --into, only tiering.service is printed.
+    See docs/guides/unattended.md.
 
     Examples:
-        tiering systemd
+        tiering systemd --into units
     """
     from deployments.runtime import systemd
 
-    unit, names = systemd.write_current_unit(directory)
-    output.emit_text({"unit": unit, "variables": names}, as_json, unit.rstrip("\n"))
+    units, names = systemd.write_current_units(directory)
+    text = units[systemd.MAIN_UNIT]
+    document = {"unit": text, "variables": names, "units": units}
+    if into:
+        systemd.save_units(units, into)
+        text = "\n".join(str(into / name) for name in units)
+    elif len(units) > 1:
+        output.note(f"Warning: your servers need {', '.join(units)}. Add --into DIRECTORY to get them all.")
+    output.emit_text(document, as_json, text.rstrip("\n"))
     if names:
         output.note(
             f"Set in this shell, but not in .env: {', '.join(names)}. Write them to {systemd.ENVIRONMENT_FILE}."
