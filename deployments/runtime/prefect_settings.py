@@ -30,6 +30,8 @@ SERVER_TUNING = {
     # Prefect lists all time zones for each schedule that it reads: instantly from tzdata, in 7 ms from system files.
     "PYTHONTZPATH": "",
     "MALLOC_ARENA_MAX": "2",
+    # By default the UI calls the server's own address, which a browser behind a tunnel or a proxy cannot reach.
+    "PREFECT_SERVER_UI_API_URL": "/api",
 }
 # These loops run every 5 to 20 s by default, also in an idle server. None of them starts a run.
 SERVER_LOOPS = {

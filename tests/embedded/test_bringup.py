@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import shutil
@@ -177,6 +178,11 @@ def test_the_ui_is_served_from_the_stack_and_not_from_the_installation(project: 
         page = answer.read().decode()
     served = [file for file in (project / ".stack" / "prefect" / "ui").rglob("index.html") if file.read_text() == page]
     assert served
+
+
+def test_the_ui_calls_the_api_at_the_address_that_the_browser_used(project: Path) -> None:
+    with urllib.request.urlopen(bringup.ui_url(project / ".stack") + "/ui-settings", timeout=20) as answer:
+        assert json.load(answer)["api_url"] == "/api"
 
 
 def test_telemetry_is_disabled(project: Path) -> None:

@@ -91,7 +91,7 @@ def find_problems(folder: Path) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("folder", [".", "base", "stores"])
+@pytest.mark.parametrize("folder", [".", "base", "stores", "recovered-stores"])
 def test_linters_pass(folder: str) -> None:
     assert find_problems(MANIFESTS / folder) == []
 
@@ -175,6 +175,31 @@ def test_a_standby_cluster_runs_nothing_that_writes(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     pods = [one for one in yaml.safe_load_all(done.stdout) if one["kind"] in ("Deployment", "Job")]
     assert [one["metadata"]["name"] for one in pods if one["spec"].get("replicas", 1)] == ["guard", "monitoring"]
+
+
+@pytest.mark.slow
+def test_a_recovery_stops_everything_that_writes_and_starts_a_restricted_pod(tmp_path: Path) -> None:
+    copy = copied(tmp_path)
+    planted(copy / "kustomization.yaml", "operators]", "operators, recovery]", copy)
+    done = run("kubectl", "kustomize", copy)
+    assert done.returncode == 0, done.stderr
+    resources = list(yaml.safe_load_all(done.stdout))
+    workloads = [resource for resource in resources if resource["kind"] in ("Deployment", "Job")]
+    running = {load["metadata"]["name"]: load["spec"] for load in workloads if load["spec"].get("replicas", 1)}
+    assert list(running) == ["guard", "monitoring", "recovery"]
+    pod = running["recovery"]["template"]["spec"]
+    hold_to_rules(pod)
+    added = [resource for resource in resources if resource["metadata"]["name"].startswith("recovery")]
+    assert pod["volumes"][0]["configMap"]["name"] == added[0]["metadata"]["name"]
+    for resource in added:
+        assert resource["metadata"]["labels"]["app.kubernetes.io/name"] == "recovery"
+        assert validate(yaml.safe_dump(resource)) == ""
+
+
+def test_the_ui_calls_the_api_at_the_address_that_the_browser_used() -> None:
+    [server] = [document for document in documents("prefect") if document["kind"] == "Deployment"]
+    [container] = server["spec"]["template"]["spec"]["containers"]
+    assert {"name": "PREFECT_SERVER_UI_API_URL", "value": "/api"} in container["env"]
 
 
 def test_the_example_stores_do_not_rely_on_unsafe_defaults() -> None:

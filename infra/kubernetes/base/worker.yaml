@@ -22,7 +22,7 @@ spec:
         - name: worker
           image: tiering
           command: [python, -m, deployments.worker, --limit, "4"]
-          envFrom: [{secretRef: {name: tiering}}]
+          envFrom: [{secretRef: {name: tiering}}, {secretRef: {name: tiering}, prefix: HOST_ENV_}] # backed up as .env
           env: # overrides values from a .env written for another environment
             - {name: PREFECT_HOME, value: /tmp/prefect}
             - {name: PREFECT_API_SSL_CERT_FILE, value: /etc/ssl/certs/ca-certificates.crt}

@@ -18,7 +18,7 @@ template:
     containers:
       - name: prefect-job # Prefect requires this name
         image: tiering
-        envFrom: [{secretRef: {name: tiering}}]
+        envFrom: [{secretRef: {name: tiering}}, {secretRef: {name: tiering}, prefix: HOST_ENV_}] # backed up as .env
         resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 8Gi}} # no CPU limit: throttling stalls exports
         securityContext:
           allowPrivilegeEscalation: false

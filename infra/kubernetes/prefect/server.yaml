@@ -27,6 +27,7 @@ spec:
               valueFrom: {secretKeyRef: {name: tiering, key: PREFECT_API_AUTH_STRING}}
             - name: PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED # runs are kept for 90 days; by default, forever
               value: events,flow_runs
+            - {name: PREFECT_SERVER_UI_API_URL, value: /api} # the browser may come through a tunnel or a proxy
           ports: [{name: http, containerPort: 4200}]
           startupProbe: {httpGet: {path: /api/health, port: http}, periodSeconds: 5, failureThreshold: 60}
           readinessProbe: {httpGet: {path: /api/health, port: http}, timeoutSeconds: 10}

@@ -13,6 +13,7 @@ spec:
       scramCredentialsSecretName: tiering
       roles:
         - {name: readWriteAnyDatabase, db: admin}
+        - {name: dbAdminAnyDatabase, db: admin} # for restores
         - {name: clusterMonitor, db: admin}
         - {name: backup, db: admin}
   statefulSet: # the operator's defaults are 500 MB of memory and 10 GB of disk
