@@ -25,7 +25,9 @@ def read_template() -> dict[str, Any]:
     place = f"https://kubernetes.default.svc/api/v1/namespaces/{namespace}/podtemplates/{TEMPLATE}"
     asked = urllib.request.Request(place, headers={"Authorization": f"Bearer {token}"})
     trusted = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
-    with urllib.request.urlopen(asked, timeout=30, context=trusted) as answer:
+    # A proxy of the environment cannot reach the cluster's own API.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trusted))
+    with opener.open(asked, timeout=30) as answer:
         return dict(json.load(answer))
 
 
