@@ -124,3 +124,29 @@ def test_json_with_dates_as_keys_as_pandas_writes_it(write):
     by_column = {"open": {"1709510400000": 1.5}, "close": {"1709510400000": 2.5, "1709596800000": 3.5}}
     for document in (by_row, by_column):
         assert read(write(json.dumps(document)), *US) == expected
+
+
+@pytest.mark.parametrize("header", ["日期,收盘,开盘,高,低,交易量,涨跌幅", "Date,Price,Open,High,Low,Vol.,Change %"])
+def test_the_unit_of_an_index_from_investing_is_asked_for(write, header):
+    path = write(header, "2021-01-04,5260,5210,5280,5190,211.71K,1.08%")
+    index = ("symbol=000300.SH", "market=CN", "timeframe=1d")
+    with pytest.raises(SchemaMismatch, match="<multiplier>"):
+        read(path, *index)
+    assert read(path, *index, maps={header.split(",")[5]: "volume*100000"})[0]["volume"] == 21_171_000_000
+    assert read(path, "symbol=600519", *index[1:])[0]["volume"] == 211_710
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("date,code,low,high,close,volume,amount,adjustflag", "2024-03-04,sh.600999,99,103,101,2000,20000,1"),
+        ("日期,股票代码,最低,最高,收盘,成交量,成交额,振幅,换手率", "2024-03-04,600999,985,1025,1005,20,20000,4,1"),
+    ],
+    ids=["BaoStock, adjusted by 10.1", "AKShare, adjusted by 100.5"],
+)
+def test_adjusted_prices_do_not_override_a_sources_units(write, lines):
+    with pytest.raises(SchemaMismatch, match="as adjusted prices can") as refusal:
+        read(write(*lines), "timeframe=1d")
+    options = shlex.split(re.search(r"Use (.*) for adjusted", refusal.value.hint)[1])
+    (row,) = read(write(*lines), "timeframe=1d", maps=dict(option.split("=") for option in options[1::2]))
+    assert (row["volume"], row["amount"]) == (2000, 20_000)

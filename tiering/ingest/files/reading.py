@@ -208,7 +208,10 @@ class TableReader:
         self, field: ColumnInput, problems: values.ParseProblems, factor: int | Decimal, texts: Any, lines: Any
     ) -> Any:
         notation = self.notation if field.positions else replace(self.notation, decimal=".")
-        return values.read_numbers(texts, lines, field.column, field.pg_type, notation, factor, problems)
+        is_abbreviated = self.matched.source is not None and self.matched.source.abbreviates
+        return values.read_numbers(
+            texts, lines, field.column, field.pg_type, notation, factor, problems, is_abbreviated=is_abbreviated
+        )
 
     def _read_times(
         self, field: ColumnInput, problems: values.ParseProblems, bars: times.BarGroup, texts: Any, lines: Any

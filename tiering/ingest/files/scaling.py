@@ -31,8 +31,7 @@ def with_units(
         return with_row_units(reader)
     scales = _Scales(reader, lines, batch)
     scales.from_headers()
-    scales.from_prices()
-    if question := scales.ask_about_figures() or scales.ask_about_convention():
+    if question := scales.from_prices() or scales.ask_about_figures() or scales.ask_about_convention():
         questions.append(question)
         return reader
     scales.from_conventions()
@@ -94,13 +93,16 @@ class _Scales:
                 )
                 raise self._unit_error(cause, ["volume"], f"; N = {lots} keeps the lots")
 
-    def from_prices(self) -> None:
-        """Infer the units of Chinese volumes and amounts from their ratio, which is the average price."""
+    def from_prices(self) -> Question | None:
+        """Infer the units of Chinese volumes and amounts from their ratio, which is the average price.
+
+        Return a question if they contradict the source's: prices that are adjusted about tenfold fit other units.
+        """
         unknown = [column for column in TRADED if column not in self.factors]
         if not self._is_chinese or self._contract or not unknown:
-            return
+            return None
         if self._reader.matched.source and all(map(units.is_index, self._symbols)):
-            return  # an index's level fits a pair of units only by chance
+            return None  # an index's level fits a pair of units only by chance
         pairs = {
             "volume": [(factor, 1) for factor in units.VOLUME_FACTORS],
             "amount": [(1, factor) for factor in units.AMOUNT_FACTORS],
@@ -109,9 +111,24 @@ class _Scales:
         if factors and factors[1] != 1 and len(unknown) == 2 and not self._are_stocks:
             cause = "the amounts are not in single yuan, and the prices show their unit only for stocks"
             raise self._unit_error(cause, TRADED)
-        for column, factor in zip(TRADED, factors or (), strict=False):
-            if column in unknown:
-                self._set_factor(column, factor, "inferred from the prices")
+        inferred = {column: factor for column, factor in zip(TRADED, factors or (), strict=False) if column in unknown}
+        if question := self._ask_about_contradiction(inferred):
+            return question
+        for column, factor in inferred.items():
+            self._set_factor(column, factor, "inferred from the prices")
+        return None
+
+    def _ask_about_contradiction(self, inferred: Mapping[str, int]) -> Question | None:
+        source = self._reader.matched.source
+        if not source or not self._convention_holds(source):
+            return None
+        usual = {column: source.volume if column == "volume" else source.amount for column in inferred}
+        if usual == inferred:
+            return None
+        cause = f"the prices suggest other units than those of {source.name}, as adjusted prices can"
+        adjusted, converted = (shlex.join(self._map_words(factors)) for factors in (usual, inferred))
+        options = self._map_words(dict.fromkeys(inferred, placeholder("multiplier")))
+        return Question(cause, options, f"Use {adjusted} for adjusted prices, or {converted} for converted units.")
 
     def ask_about_figures(self) -> Question | None:
         """Ask for the unit of a vendor's statement that does not show it. Web pages state it outside the table."""
@@ -148,7 +165,10 @@ class _Scales:
         if self._suggests_shares(source):
             return Question(cause, self._map_words(in_shares), f"That is for shares; for lots, use {lots}.")
         options = self._map_words(dict.fromkeys(in_lots, placeholder("multiplier")))
-        return Question(cause, options, f"Use {shares} for shares, or {lots} for lots.")
+        advice = f"Use {shares} for shares, or {lots} for lots."
+        if source.name == "investing":
+            advice = "Compare one day with the exchange's volume: a file of the CSI 300 has needed 100000."
+        return Question(cause, options, advice)
 
     def _convention_holds(self, source: SourceFormat) -> bool:
         if source.units_hold_for == "daily":

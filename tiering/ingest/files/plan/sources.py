@@ -100,6 +100,7 @@ class SourceFormat:
         market: the only market that the source covers; empty if it covers several.
         positions: the column names of files without a header.
         begins: a regular expression for the first value of such a file.
+        abbreviates: it writes volumes as 211.71K, whatever their unit.
     """
 
     name: str
@@ -111,6 +112,7 @@ class SourceFormat:
     market: str = ""
     positions: tuple[str, ...] = ()
     begins: str = ""
+    abbreviates: bool = False
 
 
 SOURCES = (
@@ -128,8 +130,10 @@ SOURCES = (
     SourceFormat("wind", ("代码", "简称", "日期"), market="CN"),
     SourceFormat("yahoo", ("adjclose",), units_hold_for="stocks"),
     SourceFormat("yahoo", ("dividends", "stocksplits"), units_hold_for="stocks"),
-    SourceFormat("investing", ("date", "price", "change%"), {"price": "close"}),
-    SourceFormat("investing", ("日期", "收盘", "交易量", "涨跌幅"), market=""),
+    SourceFormat(
+        "investing", ("date", "price", "change%"), {"price": "close"}, units_hold_for="stocks", abbreviates=True
+    ),
+    SourceFormat("investing", ("日期", "收盘", "交易量", "涨跌幅"), units_hold_for="stocks", abbreviates=True),
     SourceFormat("polygon", ("windowstart", "transactions")),
     SourceFormat("stooq", ("ticker", "per", "openint")),
     SourceFormat("metatrader", ("tickvol", "spread")),

@@ -181,8 +181,13 @@ def read_numbers(
     notation: Notation,
     factor: int | Decimal,
     problems: ParseProblems,
+    *,
+    is_abbreviated: bool = False,
 ) -> Any:
-    """Parse a column of numbers and multiply them by `factor`, in decimal arithmetic."""
+    """Parse a column of numbers and multiply them by `factor`, in decimal arithmetic.
+
+    Unless `is_abbreviated`, a suffix such as K is refused beside a large factor, which probably states the same unit.
+    """
     scale = scale_of(pg_type)
     arrow_type = pa.int64() if pg_type in INTEGERS else pa.float64()
     values = try_cast(texts, arrow_type) if notation.decimal != "," else None
@@ -191,7 +196,7 @@ def read_numbers(
     if values is not None and factor == 1 and _are_canonical(texts, values, pg_type, scale):
         problems.numbers[column] = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
         return texts
-    plain = _plain_numbers(texts, lines, column, pg_type, notation.decimal, factor, problems)
+    plain = _plain_numbers(texts, lines, column, pg_type, notation.decimal, 1 if is_abbreviated else factor, problems)
     places = None if scale is None else scale + Decimal(factor).adjusted()  # the places that the file may have
     if places and places > 0 and (restored := _restore_float32(plain, places)) is not None:
         plain = restored
