@@ -138,6 +138,7 @@ EXCEPTIONS = {
     ("environment", "tiering/embedded/processes.py", "inherited_environment"): "what a started server inherits",
     ("environment", "tiering/backup/stores/postgres/dump_programs.py", "_login_options"): "libpq's own variables",
     ("environment", "tiering/lifecycle/stores/table_rewrite.py", "_run_repack"): "libpq's own variables",
+    ("environment", "tiering/config/proxies.py", "exempt_own_servers"): "the variables of every HTTP client",
     ("environment", "tiering/cli/main.py", "main"): "sets a variable that NumPy reads on import",
     ("environment", "tiering/stores/objects/connection.py", "load_models"): "botocore's own variable",
     ("environment", "deployments/runtime/engine.py", "main"): "standard library only, for speed: where the socket is",

@@ -37,6 +37,7 @@ from deployments.runtime.monitor_settings import read_setting, unless_set
 from deployments.runtime.pause import resume_pool
 from deployments.runtime.prefect_settings import (
     CLIENT_TUNING,
+    PLUGIN,
     QUERY_SECONDS,
     QUIET,
     SERVER_LOOPS,
@@ -46,6 +47,7 @@ from deployments.runtime.prefect_settings import (
 from tiering import launch
 from tiering.backup import back_up_migrated
 from tiering.config.prefect_api import URL, PrefectServer, ui_address
+from tiering.config.proxies import exempt_own_servers
 from tiering.embedded import (
     SERVICES,
     Report,
@@ -161,7 +163,7 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     if external is None:
         _start_server(stack, report)
     extra_env = _adopt_server(stack, project, external, report) if external else client_environment(stack)
-    stack.write_env(project / ".env", more=extra_env, given=given)
+    stack.write_env(project / ".env", more=extra_env | _plugin_variables(project, external), given=given)
     back_up_migrated(stack, project / ".env", report)
     times.append(time.monotonic())
     services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
@@ -263,6 +265,12 @@ def client_environment(stack: Stack) -> dict[str, str]:
         **CLIENT_TUNING,
         **minimal_ca_bundle(stack.directory / "prefect"),
     }
+
+
+def _plugin_variables(project: Path, external: PrefectServer | None) -> dict[str, str]:
+    """Return the lines of `.env` with which `prefect` commands reach the embedded server despite a proxy."""
+    lines, exported = read_variables(project / ".env")
+    return {} if external or PLUGIN.keys() & (lines | exported).keys() else PLUGIN
 
 
 def _prefect_login(stack: Stack) -> str:
@@ -470,6 +478,7 @@ def _wait_healthy(stack: Stack) -> None:
 
     def is_healthy() -> bool:
         url = f"http://{HOST}:{port}/api/health"
+        exempt_own_servers(url)
         with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=10) as response:
             # Another program may have taken the port since it was chosen, and could respond too.
             return bool(response.status == 200) and is_listening(server, port)

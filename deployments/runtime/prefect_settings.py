@@ -52,6 +52,8 @@ CLIENT_TUNING = {
     # Clients would first request a CSRF token, which this server does not issue: it requires a login instead.
     "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED": "false",
 }
+# Written to .env unless the user has configured plugins. See deployments/prefect_plugin.py.
+PLUGIN = {"PREFECT_PLUGINS_ENABLED": "true", "PREFECT_PLUGINS_ALLOW": "tiering"}
 
 
 def minimal_ca_bundle(directory: Path) -> dict[str, str]:

@@ -22,6 +22,7 @@ from pathlib import Path
 from deployments.runtime import backup_queue
 from deployments.runtime.engine import SOCKET, exit_like_child, has_fork_server
 from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
+from tiering.config.proxies import exempt_own_servers
 from tiering.launch import command_of
 from tiering.process.waiting import wait_while
 
@@ -113,6 +114,7 @@ def find_pool() -> str:
 
 def main() -> None:
     """Run the worker and its fork server until the worker exits."""
+    exempt_own_servers()
     if read_option("--pool", "-p") is None:
         sys.argv += ["--pool", find_pool()]
     # Blocked and then taken with sigwait, because PID 1 of a container ignores signals that have no handler.

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from tiering import errors
+from tiering.config.proxies import exempt_own_servers
 
 if TYPE_CHECKING:
     import httpx
@@ -253,6 +254,7 @@ class PrefectServer:
                 tls.load_verify_locations(variables.get(CERT_FILE) or certifi.where())
             except OSError as exc:
                 raise errors.SettingsError("read settings", CERT_FILE, exc.strerror or "unreadable") from exc
+        exempt_own_servers(self.address)
         limits = httpx.Limits(keepalive_expiry=2)  # the server closes a connection after 5 idle seconds
         return httpx.Client(headers=headers, verify=tls, follow_redirects=True, limits=limits)
 

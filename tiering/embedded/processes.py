@@ -17,6 +17,7 @@ from typing import Any
 
 import psutil
 
+from tiering.config.proxies import exempt_own_servers
 from tiering.embedded.errors import StackError, start_failure
 from tiering.embedded.progress import WaitProgress, list_process_tree, list_replayed_segments, read_stat
 
@@ -56,6 +57,7 @@ def inherited_environment() -> dict[str, str]:
 
     The user's variables (TIERING_*, proxies, locale) must reach the flow runs, which inherit the Prefect worker's.
     """
+    exempt_own_servers()
     return dict(os.environ)
 
 

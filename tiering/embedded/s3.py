@@ -10,6 +10,7 @@ from typing import Any
 
 from botocore.exceptions import BotoCoreError, ClientError
 
+from tiering.config.proxies import exempt_own_servers
 from tiering.embedded.processes import ServerCommand, bare_environment
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import StackState, write_private
@@ -150,6 +151,7 @@ def _client(url: str, access_key: str, secret_key: str, process: int, attempts: 
     import boto3
     from botocore.config import Config  # slow, and `tiering status` needs no client
 
+    exempt_own_servers(url)
     return boto3.client(
         "s3",
         endpoint_url=url,

@@ -11,6 +11,7 @@ from urllib.error import HTTPError
 
 from pydantic import SecretStr
 
+from tiering.config.proxies import exempt_own_servers
 from tiering.process.waiting import wait_while
 
 LATE_SECONDS = 120.0
@@ -26,6 +27,7 @@ def wait_for_monitor(url: str, login: SecretStr | None, seconds: float = START_S
 
 def check_monitor(url: str, login: SecretStr | None) -> str:
     """Return what is wrong with the monitor at a URL; empty if it is healthy."""
+    exempt_own_servers(url)
     request = urllib.request.Request(f"{url.rstrip('/')}/metrics")
     if login:
         request.add_header("Authorization", f"Basic {b64encode(login.get_secret_value().encode()).decode()}")

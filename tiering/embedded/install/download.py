@@ -12,6 +12,7 @@ from pathlib import Path
 
 import httpx
 
+from tiering.config.proxies import exempt_own_servers
 from tiering.embedded.errors import NotOnMirror, StackError, Unavailable
 from tiering.embedded.install.conda import OTHER_SOURCE_HINT
 from tiering.embedded.install.lock import LockedPackage
@@ -40,6 +41,7 @@ def download(
         Unavailable: it cannot be reached, or sends nothing for `timeout` seconds several times in a row.
         StackError: it sends a file with another hash.
     """
+    exempt_own_servers(url)
     try:
         client = httpx.Client(follow_redirects=True, timeout=timeout, headers={"Accept-Encoding": "identity"})
     except (OSError, ValueError, ImportError) as exc:

@@ -20,6 +20,7 @@ import duckdb
 import pyarrow as pa
 
 from tiering import errors
+from tiering.config.proxies import exempt_own_servers, own_host
 from tiering.settings import read_ca_bundle
 from tiering.stores.ports import Bucket, S3Credentials
 
@@ -215,6 +216,9 @@ def _create_secret(connection: duckdb.DuckDBPyConnection, objects: Bucket, keys:
     }
     with map_errors("give credentials to", "DuckDB"):
         connection.execute("SET allow_persistent_secrets = false")
+        if own_host(endpoint.url):
+            exempt_own_servers(endpoint.url)
+            connection.execute("SET http_proxy = ''")  # DuckDB fails on a value that it cannot parse, even if unused
         if address.scheme == "https" and (ca_file := endpoint.ca_file or read_ca_bundle()):
             connection.execute("SET GLOBAL ca_cert_file = $1", [ca_file])
         for name, value in values.items():

@@ -14,6 +14,7 @@ from botocore.credentials import Credentials, ReadOnlyCredentials
 from botocore.utils import determine_content_length
 from pydantic import SecretStr
 
+from tiering.config.proxies import exempt_own_servers
 from tiering.errors import AccessDenied, StoreUnavailable
 from tiering.model.buckets import S3Endpoint
 from tiering.settings import is_instance_metadata_disabled
@@ -106,6 +107,7 @@ def make_client(
     Three attempts with short timeouts cover outages of seconds (a lost packet, a restarting gateway). Prefect's retries
     cover minutes, and need to see a failure in time to report it.
     """
+    exempt_own_servers(endpoint.url)
     with map_errors("open object store", endpoint.url):
         session = botocore.session.get_session()
         session.register_component("data_loader", load_models())

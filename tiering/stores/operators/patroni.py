@@ -10,6 +10,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
+from tiering.config.proxies import exempt_own_servers
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.operators.port import Promoter, not_promoted_on
 
@@ -60,6 +61,7 @@ class Patroni(Promoter):
             login = (url.username, url.password) if url.username else None
             # Strip the credentials, because httpx logs the URL of each request.
             address = url.copy_with(userinfo=b"", path="/config")
+            exempt_own_servers(str(address))
             response = httpx.request(
                 "PATCH" if keys else "GET", address, json=keys, auth=login, timeout=TIMEOUT_SECONDS
             )
