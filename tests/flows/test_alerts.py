@@ -283,6 +283,7 @@ def test_prefect_outage_is_an_alert_and_resolves_no_other(
 
 
 def test_failure_is_found_behind_many_newer_ones_of_another_deployment(project: PrefectProject) -> None:
+    assert Series("late_runs") not in RunCollector(project.server)().values, "nothing is deployed"
     rare = project.deploy("compact/watched")
     frequent = project.deploy("autoscale/watched")
     for deployment in (rare, *[frequent] * PAGE_RUNS):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
-from tiering.access.plan import EXCHANGES, sessions_for
+from tiering.access.plan import EXCHANGES, sessions_for, trading_seconds
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle.integrity import record_divergences
 from tiering.lifecycle.schema import find_family_obstacles
@@ -23,6 +23,9 @@ from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.ledger.statistics import quarantine_counts
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, partitions
+
+AHEAD_MAX = timedelta(days=1)
+"""A row that is dated further ahead than any time zone explains says nothing about the age of the data."""
 
 
 def collect_data(
@@ -53,19 +56,30 @@ def collect_data(
     tracker = tracker or FreshnessTracker()
     for dataset in stores.policies.datasets:
         hot_tier = hot_tier_of(stores, dataset)
-        if dataset.is_tiered and hot_tier.is_configured() and (newest := hot_tier.newest_row()):
-            if newest_at := tracker.newest_at(dataset.name, newest, now):
-                values[Series("data_freshness", dataset.name)] = _row_age_seconds(newest_at, newest.market, now)
-            if until and dataset.name == trading_names.PLATFORM_BARS:
-                values[Series("platform_bar_age")] = _bar_age_seconds(hot_tier, newest, now)
+        if not (dataset.is_tiered and hot_tier.is_configured()):
+            continue
+        newest = hot_tier.newest_row()
+        if newest and newest.at <= now + AHEAD_MAX and (newest_at := tracker.newest_at(dataset.name, newest, now)):
+            values[Series("data_freshness", dataset.name)] = _row_age_seconds(newest_at, newest.market, now)
+        if until and dataset.name == trading_names.PLATFORM_BARS and (bar := _newest_bar(hot_tier, newest, now)):
+            values[Series("platform_bar_age")] = _bar_age_seconds(hot_tier, bar, now)
     return Sample(values)
+
+
+def _newest_bar(hot_tier: HotTier, newest: NewestRow | None, now: datetime) -> NewestRow | None:
+    """Return the newest bar that is not dated in the future. If all have left the hot tier, their last day counts."""
+    if newest and newest.at > now + AHEAD_MAX:
+        newest = hot_tier.newest_row(scan_until=now + AHEAD_MAX)
+    if newest is None and (bounds := hot_tier.stores.ledger.unit_bounds(hot_tier.dataset.name)):
+        return NewestRow(bounds[-1][1] - timedelta(days=1))
+    return newest
 
 
 def _bar_age_seconds(hot_tier: HotTier, newest: NewestRow, now: datetime) -> float:
     """Return the age of a daily bar, which is dated at the start of its day. No alert fires on an estimate."""
     seconds = _row_age_seconds(min(newest.at + timedelta(days=1), now), trading_names.PLATFORM_MARKET, now)
     is_estimate = newest.insert_count is not None
-    if is_estimate and seconds >= BAR_AGE_MAX and (exact_row := hot_tier.newest_row(may_scan=True)):
+    if is_estimate and seconds >= BAR_AGE_MAX and (exact_row := hot_tier.newest_row(scan_until=now + AHEAD_MAX)):
         return _bar_age_seconds(hot_tier, exact_row, now)
     return seconds
 
@@ -125,4 +139,4 @@ def _row_age_seconds(newest: datetime, market: str, now: datetime) -> float:
     sessions = sessions_for(market, now) if market in EXCHANGES else None
     if sessions is None or newest < sessions.begin:
         return max(0.0, (now - newest).total_seconds())
-    return sessions.seconds_between(newest, now)
+    return trading_seconds(sessions, newest, now)

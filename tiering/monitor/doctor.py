@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
@@ -40,6 +41,7 @@ from tiering.monitor.backup_trial import with_backup_trial
 from tiering.monitor.buckets import check_capabilities
 from tiering.monitor.orchestration import SECRETS, examine_prefect
 from tiering.monitor.ownership import check_only_copy, check_owner, describe_uncompared
+from tiering.monitor.plan.calendars import check_calendars
 from tiering.monitor.plan.doctor import (
     DoctorRemark,
     DoctorVerdict,
@@ -88,6 +90,7 @@ def examine_installation(stack_dir: Path, progress: Callable[[str], None]) -> li
 def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
     """Check the policy, servers, buckets and hot tables in turn. An unreachable one is reported as a finding."""
     yield from _run_check("policy", partial(_check_policy, settings))
+    yield from check_calendars(policies, datetime.now(UTC))
     kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[DoctorRemark]], Callable[[], object]], ...] = (
         (StoreName.POSTGRESQL, partial(check_postgres_server, settings), find_postgres_bin),
         (StoreName.MONGODB, partial(_check_mongo_server, settings), find_mongod),

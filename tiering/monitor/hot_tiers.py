@@ -44,8 +44,11 @@ class HotTier(ABC):
     def survey(self) -> tuple[list[Residence], datetime | None]:
         """Return the units in the store, and the time of the newest row."""
 
-    def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
-        """Return the newest row, if there is one. Unless it `may_scan`, that of a large table can be an estimate."""
+    def newest_row(self, *, scan_until: datetime | None = None) -> NewestRow | None:
+        """Return the newest row, if there is one. That of a large table can be an estimate.
+
+        With `scan_until`, a table with timestamps is searched for its newest row up to that time.
+        """
         return None
 
 
@@ -56,7 +59,7 @@ class _HotTableTier(HotTier):
         return [*hot, *(Residence(unit, Tier.HOT, "", row_count=count) for unit, count in waiting)], newest
 
     @override
-    def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
+    def newest_row(self, *, scan_until: datetime | None = None) -> NewestRow | None:
         root = self.dataset.root  # a child's rows have their parent's time
         rows: list[NewestRow] = []
         with self.stores.hot.transaction("inspect", root.name, read_only=True) as connection:
@@ -68,8 +71,8 @@ class _HotTableTier(HotTier):
             )
             for table in reversed(tables):
                 is_late = table == partitions.late_partition(connection, root)
-                last_row = None if may_scan else _estimate_last_row(connection, table, root)
-                last_row = last_row or _last_row(connection, table, root)
+                last_row = None if scan_until else _estimate_last_row(connection, table, root)
+                last_row = last_row or _last_row(connection, table, root, scan_until)
                 if last_row:
                     rows.append(last_row)
                 if last_row and not is_late:
@@ -87,7 +90,7 @@ class _HotDocumentTier(HotTier):
         return documents.list_hot_units(self.stores, self.dataset, is_routine=True)
 
     @override
-    def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
+    def newest_row(self, *, scan_until: datetime | None = None) -> NewestRow | None:
         newest_at = self.stores.hot_documents.newest_time(self.dataset.hot_collection, time_field(self.dataset))
         return NewestRow(newest_at) if newest_at else None
 
@@ -142,7 +145,10 @@ def _estimate_last_row(connection: Connection, name: str, dataset: Dataset) -> N
     return NewestRow(off_clock(dataset, newest), market or "", insert_count, has_free_space)
 
 
-def _last_row(connection: Connection, table: str, dataset: Dataset) -> NewestRow | None:
+def _last_row(connection: Connection, table: str, dataset: Dataset, until: datetime | None) -> NewestRow | None:
+    dated: sql.Composable = partitions.dated_condition(dataset)
+    if until:
+        dated = sql.SQL("{} AND {} <= {}").format(dated, sql.Identifier(dataset.time_column), sql.Literal(until))
     row = fetch_one(
         connection,
         sql.SQL("SELECT {ts}, {market}::text FROM {t} WHERE {dated} ORDER BY {ts} DESC LIMIT 1").format(
@@ -151,7 +157,7 @@ def _last_row(connection: Connection, table: str, dataset: Dataset) -> NewestRow
             if trading_names.has_trading_hours(dataset)
             else sql.Literal(""),
             t=identifier(table),
-            dated=partitions.dated_condition(dataset),
+            dated=dated,
         ),
     )
     return NewestRow(off_clock(dataset, at), row[1]) if row and (at := time_of(dataset, row[0])) else None

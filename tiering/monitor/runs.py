@@ -73,14 +73,14 @@ class RunCollector:
         self._read_at = time.monotonic()
 
     def _measure_lateness(self, now: datetime) -> dict[Series, float]:
-        count = 0
+        if not self._deployments:
+            return {}  # zero would say that the runs start on time
         delay = 0.0
-        if self._deployments:
-            late_filter = {"deployment_id": {"any_": list(self._deployments)}, "state": {"name": {"any_": ["Late"]}}}
-            count = self._server.request("POST", "/flow_runs/count", {"flow_runs": late_filter})
-            for run in self._filter_runs(late_filter, "NEXT_SCHEDULED_START_TIME_ASC", 1) if count else ():
-                due_at = datetime.fromisoformat(run["next_scheduled_start_time"] or run["expected_start_time"])
-                delay = max(0.0, (now - due_at).total_seconds())
+        late_filter = {"deployment_id": {"any_": list(self._deployments)}, "state": {"name": {"any_": ["Late"]}}}
+        count = self._server.request("POST", "/flow_runs/count", {"flow_runs": late_filter})
+        for run in self._filter_runs(late_filter, "NEXT_SCHEDULED_START_TIME_ASC", 1) if count else ():
+            due_at = datetime.fromisoformat(run["next_scheduled_start_time"] or run["expected_start_time"])
+            delay = max(0.0, (now - due_at).total_seconds())
         return {Series("late_runs"): float(count), Series("run_delay"): delay}
 
     def _newest_runs(self, state_type: str, since: datetime) -> Iterator[Entry]:

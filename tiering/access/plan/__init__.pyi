@@ -3,6 +3,7 @@ from .bypass import bypass_reason as bypass_reason
 from .bypass import describe_bypass as describe_bypass
 from .calendars import EXCHANGES as EXCHANGES
 from .calendars import sessions_for as sessions_for
+from .calendars import trading_seconds as trading_seconds
 from .reports import FIELD as FIELD
 from .reports import SHARE_SECONDS as SHARE_SECONDS
 from .reports import STREAM as STREAM

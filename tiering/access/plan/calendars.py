@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from functools import lru_cache
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -16,6 +16,13 @@ from tiering.access.plan.freshness import TradingHours
 
 EXCHANGES = {"CN": "XSHG", "HK": "XHKG", "US": "XNYS"}
 ZONES = {"CN": ZoneInfo("Asia/Shanghai"), "HK": ZoneInfo("Asia/Hong_Kong"), "US": ZoneInfo("America/New_York")}
+
+USUAL_HOURS = {
+    "CN": ((time(9, 30), time(11, 30)), (time(13), time(15))),
+    "HK": ((time(9, 30), time(12)), (time(13), time(16))),
+    "US": ((time(9, 30), time(16)),),
+}
+"""The local trading hours of an ordinary day."""
 
 MARGIN = timedelta(days=31)
 """A calendar covers one year plus this margin on each side, so that it knows the first opening after New Year."""
@@ -32,6 +39,19 @@ def sessions_for(market: str, now: datetime) -> TradingHours | None:
     The first call for a year takes about a second. The result is cached.
     """
     return _sessions_for_year(market, now.astimezone(UTC).year) if market in EXCHANGES else None
+
+
+def trading_seconds(sessions: TradingHours, begin: datetime, end: datetime) -> float:
+    """Count the seconds of trading between two instants. Beyond the calendar, every weekday has its usual hours."""
+    zone = ZONES[sessions.market]
+    seconds = sessions.seconds_between(begin, end)
+    day = max(begin.astimezone(zone).date(), sessions.end.date())
+    while day <= end.astimezone(zone).date():
+        for opens, closes in USUAL_HOURS[sessions.market] if sessions.may_trade(day) else ():
+            overlap = min(datetime.combine(day, closes, zone), end) - max(datetime.combine(day, opens, zone), begin)
+            seconds += max(0.0, overlap.total_seconds())
+        day += timedelta(days=1)
+    return seconds
 
 
 @lru_cache(maxsize=16)

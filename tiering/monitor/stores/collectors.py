@@ -51,10 +51,11 @@ FROM pg_stat_activity WHERE backend_type = 'checkpointer'"""
 
 # A connected replica reports its lag; a WAL archiver replays nothing, so its write lag is used. For a disconnected one,
 # the replication slot shows since when (PostgreSQL 17 and later). The time since the last replayed transaction is not
-# used: it grows on an idle server, and stops when the link is cut.
+# used: it grows on an idle server, and stops when the link is cut. No lag means none only if a replica has caught up.
 _REPLICAS = """
 SELECT coalesce(nullif(application_name, ''), host(client_addr), 'replica'),
-       coalesce(extract(epoch FROM CASE WHEN replay_lsn IS NULL THEN write_lag ELSE replay_lag END), 0)::float8
+       coalesce(extract(epoch FROM CASE WHEN replay_lsn IS NULL THEN write_lag ELSE replay_lag END),
+                CASE WHEN state = 'streaming' THEN 0 END)::float8
 FROM pg_stat_replication WHERE state IN ('streaming', 'catchup')
 UNION ALL
 SELECT 'slot ' || slot_name, extract(epoch FROM clock_timestamp() - (to_jsonb(s)->>'inactive_since')::timestamptz)

@@ -1,0 +1,27 @@
+"""The check of `tiering doctor` for the exchange calendars, which end with the last year of announced holidays."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+
+from tiering.access.plan import EXCHANGES, sessions_for
+from tiering.model import Policies
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.policy import trading_names
+
+NOTICE = timedelta(days=21)
+"""Shanghai announces the next year's holidays only in December, so an earlier warning would have no remedy."""
+
+
+def check_calendars(policies: Policies, now: datetime) -> Iterator[DoctorRemark]:
+    """Report each calendar that has ended or is about to, if the policy has bars."""
+    if not (policies.dataset(trading_names.BARS) or policies.dataset(trading_names.PLATFORM_BARS)):
+        return
+    for market in EXCHANGES:
+        sessions = sessions_for(market, now)
+        if sessions and sessions.end <= now + NOTICE:
+            state = "has ended" if sessions.end <= now else f"ends on {sessions.end - timedelta(days=1):%F}"
+            text = f"the exchange calendar of {market} {state}; beyond it, holidays count as trading days"
+            remedy = "Upgrade Tiering or the package exchange-calendars, and restart."
+            yield DoctorRemark("policy", "calendar", DoctorVerdict.LIMIT, text, remedy)
