@@ -31,4 +31,6 @@ def trim(collection: str, now: datetime) -> str:
     text = f"{collection}: {plural(result.trimmed, 'document')} trimmed, {result.postponed:,} postponed"
     if result.unprotected:
         text += f"; {result.unprotected:,} stay because {result.waits_for}"
+    if result.bypassing:
+        text += f"; it waits because the application at {', '.join(result.bypassing)} bypasses the gateway"
     return failed_if(result.problem, text)

@@ -119,6 +119,15 @@ groups:
       summary: Documents are trimmed, and no gateway is running.
       description: Start `tiering gateway`. Do not connect the application to the server itself before `tiering untier`.
       runbook: docs/runbooks/alerts.md#gatewaydown
+  - alert: GatewayBypassed
+    expr: tiering_gateway_bypassing_hosts > 0
+    for: 120s
+    labels:
+      severity: critical
+    annotations:
+      summary: The application is connected to MongoDB itself, and does not see trimmed documents. Trims wait.
+      description: '`tiering gateway status` names its host. Connect it to the gateway; see docs/runbooks/alerts.md.'
+      runbook: docs/runbooks/alerts.md#gatewaybypassed
   - alert: GatewayRecallsFail
     expr: tiering_gateway_failed_recalls > 0
     for: 0s

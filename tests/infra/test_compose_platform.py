@@ -44,16 +44,20 @@ def test_env_takes_the_platforms_login(tmp_path):
     assert url == "mongodb://admin:p%40ss%20%231%2F@127.0.0.1:27017/tradingagents?authSource=admin"
 
 
-def test_the_pages_edit_changes_only_the_host(tmp_path):
-    files = {
-        ".env": "MONGODB_HOST={0}\nMONGO_URI=mongodb://a:b@{0}:27017/c\n",
-        "docker-compose.yml": 'mongodb:\n  MONGODB_HOST: "{0}"\n  MONGODB_URL: "mongodb://a:b@{0}:27017/c"\n',
-    }
-    for name, text in files.items():
-        (tmp_path / name).write_text(text.format("mongodb"))
-    assert run_program(shlex.split(re.search(r"sed -i.*", PAGE)[0]), tmp_path).returncode == 0
-    for name, text in files.items():
-        assert (tmp_path / name).read_text() == text.format("tiering-gateway")
+@pytest.mark.slow
+def test_the_override_file_replaces_every_address_of_the_backend(compose):
+    url = "mongodb://admin:secret@mongodb:27017/tradingagentscn?authSource=admin"
+    with compose.env_file.open("a") as file:
+        file.write(f"MONGODB_USERNAME=admin\nMONGODB_PASSWORD=secret\nMONGO_URI={url}\n")
+    urls = dict.fromkeys(("MONGODB_URL", "MONGODB_CONNECTION_STRING", "TRADINGAGENTS_MONGODB_URL"), url)
+    own = urls | {"MONGODB_HOST": "mongodb", "MONGODB_DATABASE": "tradingagentscn"}
+    backend = {"image": "backend", "env_file": [str(compose.env_file)], "environment": own}
+    (stand_in := compose.directory / "platform.yaml").write_text(yaml.dump({"services": {"backend": backend}}))
+    compose.load([stand_in, ROOT / re.search(r"cp -i (\S+)", PAGE)[1]])
+    merged = compose.services["backend"]["environment"]
+    assert (merged["MONGODB_HOST"], merged["MONGODB_DATABASE"]) == ("tiering-gateway", "tradingagentscn")
+    addresses = {merged[name] for name in (*urls, "MONGO_URI")}
+    assert addresses == {"mongodb://admin:secret@tiering-gateway:27017/?authSource=admin"}
 
 
 @pytest.fixture
@@ -86,7 +90,7 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
     site.start_stores()
     site.ok("install")
     wait_until(lambda: is_port_open(compose.port(27017)), "the platform's MongoDB")
-    with MongoClient(site.setting("platform_url")) as direct:
+    with MongoClient(site.setting("platform_url"), appname="mongosh") as direct:
         database = PlatformDatabase(direct, "tradingagents")
         now = datetime.now(UTC)
         for years in range(8):
@@ -102,8 +106,6 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
         compose.up("tiering-gateway")
         wait_until(lambda: is_port_open(port), "the gateway")
         site.ok(*status)
-        for name in {"stock_news", "social_media_messages"}.difference(direct.tradingagents.list_collection_names()):
-            direct.tradingagents.create_collection(name)
         site.ok(*trim, "--unprotected")
         site.ok(*backup, "--no-prove")
         site.move("originals", "hot-to-warm", "warm-to-cold", at=now.isoformat())

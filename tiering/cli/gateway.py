@@ -56,7 +56,7 @@ def trim(
     """
     from tiering.context import open_current_stores
     from tiering.settings import load_settings
-    from tiering.tradingagents.gateway import api
+    from tiering.tradingagents.gateway import BYPASS_HINT, api
 
     now = parse_time_option(at)
     if unprotected:
@@ -70,6 +70,9 @@ def trim(
     output.emit({"collections": results}, as_json, table)
     for row in (row for row in results if row.unprotected):
         output.note(f"{row.collection} keeps {plural(row.unprotected, 'document')} for now: {row.waits_for}.")
+    for row in (row for row in results if row.bypassing):
+        hosts = ", ".join(row.bypassing)
+        output.note(f"{row.collection} waits: the application at {hosts} bypasses the gateway. {BYPASS_HINT}")
     output.exit_on_problems([f"{row.collection} cannot be trimmed: {row.problem}." for row in results if row.problem])
 
 
@@ -134,13 +137,14 @@ def rebuild(
 def status(as_json: Json = False) -> None:
     """Show the gateway and its trimmed collections.
 
-    Exits with 3 if documents are trimmed and no gateway is running, or if a collection and its stubs differ.
+    Exits with 3 if documents are trimmed and no gateway is running, if the application bypasses the gateway, or if a
+    collection and its stubs differ.
 
     Examples:
         tiering gateway status
     """
     from tiering.settings import load_settings
-    from tiering.tradingagents.gateway import read_gateway_status
+    from tiering.tradingagents.gateway import BYPASS_HINT, read_gateway_status
     from tiering.tradingagents.stubs import REBUILD_HINT
 
     state = read_gateway_status(load_settings())
@@ -155,11 +159,13 @@ def status(as_json: Json = False) -> None:
         output.note(
             f"Clients at {', '.join(state.direct_clients)} bypass the gateway, and do not see trimmed documents."
         )
+    if state.bypassing:
+        output.note(f"Trims wait for the application at {', '.join(state.bypassing)}. {BYPASS_HINT}")
     if state.unreachable:
         output.note(
             f"No gateway is running to recall {plural(state.unreachable, 'document')}. Start `tiering gateway`."
         )
     for name, cause in state.refused.items():
         output.note(f"{name} is refused: {cause}. {REBUILD_HINT}")
-    if state.unreachable or state.refused:
+    if state.unreachable or state.refused or state.bypassing:
         raise typer.Exit(output.DIFFERENCES)

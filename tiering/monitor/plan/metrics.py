@@ -101,6 +101,7 @@ METRICS = (
     MetricDefinition(
         "gateway_direct_clients", "count", "", "Hosts that bypass the gateway, and do not see trimmed documents."
     ),
+    MetricDefinition("gateway_bypassing_hosts", "count", "", "Hosts from which the application bypasses the gateway."),
     MetricDefinition("gateway_command_rate", "per second", "", "Commands that the gateway received."),
     MetricDefinition("gateway_recall_rate", "per second", "", "Documents that the gateway recalled."),
     MetricDefinition(

@@ -1,4 +1,5 @@
 from . import api as api
+from .plan.clients import BYPASS_HINT as BYPASS_HINT
 from .rebuild import RebuildOptions as RebuildOptions
 from .rescue import recall_later_originals as recall_later_originals
 from .rescue import warn_of_later_originals as warn_of_later_originals

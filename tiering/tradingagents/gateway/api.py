@@ -34,7 +34,7 @@ from tiering.tradingagents.gateway.stores.state import (
 )
 from tiering.tradingagents.gateway.traffic import RunningCommands
 from tiering.tradingagents.gateway.trim_proposals import propose_stubs
-from tiering.tradingagents.gateway.window_check import window_problem
+from tiering.tradingagents.gateway.window_check import is_not_yet_created, window_problem
 from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.stubs.compare import compare_collection, find_mismatches, require_matching
@@ -58,6 +58,7 @@ class TrimResult:
         postponed: documents that were in use, or have changed since they were verified. The next run tries again.
         problem: why the collection cannot be trimmed.
         unprotected: documents that stay until a restore of PostgreSQL could not lose them, for the reason `waits_for`.
+        bypassing: the hosts from which the application bypasses the gateway, if that has stopped the trim.
     """
 
     collection: str
@@ -66,6 +67,7 @@ class TrimResult:
     problem: str = ""
     unprotected: int = 0
     waits_for: str = ""
+    bypassing: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +119,7 @@ def trim(
     if not windows:
         hint = "See docs/tradingagents/gateway.md."
         raise errors.BadArgument("trim with", str(settings.policies), "it has no section `hot_windows`", hint)
+    is_named = starts and bool(names)
     names = _select_collections("trim", names, list(windows))
 
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
@@ -132,7 +135,9 @@ def trim(
             StubRecord(stores.warm).forget_ended()
 
             enabled = {*state.record().get("scheduled", ()), *(names if starts else ())}
-            problems = {name: window_problem(server, windows[name]) for name in names if name in enabled}
+            # These stay scheduled, so that they are trimmed once the platform has created them.
+            unused = set() if is_named else {name for name in names if is_not_yet_created(server, name)}
+            problems = {name: window_problem(server, windows[name]) for name in names if name in enabled - unused}
             # A window that can match nothing is not scheduled. One that has stubs stays, so that the flow reports it.
             idle = {name for name, problem in problems.items() if problem and not state.has_stub({"ns": name})}
             state.put_record(scheduled=sorted(enabled - idle))
@@ -256,6 +261,7 @@ def _trim_collection(
     )
 
     proposed = trimmed = unprotected = 0
+    bypassing = ()
     for stubs, waiting_count in propose_stubs(server, originals, window, now, protection.until):
         unprotected += waiting_count
         if not stubs:
@@ -272,10 +278,13 @@ def _trim_collection(
         count = state.count_documents(id_filter(stubs))
         trimmed += count
         progress(count, namespace)
+        if bypassing := tuple(state.record().get("bypassing", ())):
+            break
 
     # This also ends the ledger's record of the rejected proposals.
     require_matching(server_stubs, record, "trim", [namespace])
-    return TrimResult(namespace, trimmed, proposed - trimmed, "", unprotected, protection.reason if unprotected else "")
+    waits_for = protection.reason if unprotected else ""
+    return TrimResult(namespace, trimmed, proposed - trimmed, "", unprotected, waits_for, bypassing)
 
 
 def _await_trims(server: UpstreamServer) -> None:

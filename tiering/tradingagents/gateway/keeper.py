@@ -285,6 +285,13 @@ class StubKeeper:
             self.state.delete_stubs(stub_filter)
             return
 
+        # Recorded first, so that the run that finds its proposals rejected can say why.
+        bypassing = self.traffic.bypassing_clients(self.server)
+        self.state.put_record(bypassing=bypassing)
+        if bypassing:
+            self.state.delete_stubs(stub_filter)
+            return
+
         # Publish the summaries before deleting: a command outside them is forwarded without a query for stubs.
         with self._publishing:
             summaries = dict(self._summaries)

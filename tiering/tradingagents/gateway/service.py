@@ -101,7 +101,8 @@ class Gateway(Service):
                     counts={**self._traffic.counts, "recent_failures": self._traffic.recent_failures()},
                     refused=list(keeper.guard.mismatches.items()),
                     connections=len(self._traffic.connections),
-                    direct_clients=self._traffic.direct_clients(keeper.server.operations()),
+                    direct_clients=self._traffic.direct_clients(keeper.server),
+                    bypassing=self._traffic.bypassing_clients(keeper.server),
                 )
             if not is_warm and keeper.catalog().summaries:
                 is_warm = True

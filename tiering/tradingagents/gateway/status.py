@@ -12,6 +12,7 @@ from tiering.model.watched import Sample, Series
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres
+from tiering.tradingagents.gateway.plan.clients import bypassing_hosts, direct_hosts
 from tiering.tradingagents.gateway.stores.server import UpstreamServer
 from tiering.tradingagents.gateway.stores.state import NEVER, GatewayState
 from tiering.tradingagents.originals.stores.ledger import has_trimmed
@@ -44,6 +45,8 @@ class GatewayStatus:
     collections: list[CollectionCounts]
     refused: Mapping[str, str] = field(default_factory=dict)
     """The collections that do not belong with their stubs, each with the cause."""
+    bypassing: list[str] = field(default_factory=list)
+    """The hosts from which the application bypasses the gateway, once trimming has been started."""
 
     @property
     def unreachable(self) -> int:
@@ -63,6 +66,9 @@ def read_status(server: UpstreamServer) -> GatewayStatus:
         collections.append(CollectionCounts(name, server.count(name), trimmed, recalled, name in scheduled))
     is_running = bool(record and server.gateways())
     live = record if is_running else {}
+    if collections and not is_running:
+        operations = server.operations()
+        live = {"direct_clients": direct_hosts(operations, ()), "bypassing": bypassing_hosts(operations, ())}
     return GatewayStatus(
         is_running,
         live.get("connections", 0),
@@ -70,6 +76,7 @@ def read_status(server: UpstreamServer) -> GatewayStatus:
         live.get("counts", {}),
         collections,
         dict(live.get("refused", ())),
+        live.get("bypassing", []) if collections else [],
     )
 
 
@@ -124,6 +131,7 @@ def collect_gateway(server: UpstreamServer) -> Sample:
     values[Series("gateway_unreachable_documents")] = status.unreachable
     values[Series("gateway_connections")] = status.connections
     values[Series("gateway_direct_clients")] = len(status.direct_clients)
+    values[Series("gateway_bypassing_hosts")] = len(status.bypassing)
     values[Series("gateway_failed_recalls")] = status.counts.get("recent_failures", 0) + len(status.refused)
     counters = status.counts.keys() & {"commands", "recalled_documents"}
     return Sample(values, {Series(f"gateway_{name}"): status.counts[name] for name in counters})

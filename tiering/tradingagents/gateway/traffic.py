@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from collections.abc import Sequence
 
+from tiering.tradingagents.gateway.plan.clients import bypassing_hosts, direct_hosts
 from tiering.tradingagents.gateway.plan.commands import StubCatalog, reach_of
 from tiering.tradingagents.gateway.plan.filters import EVERYTHING, Reach, unite_reaches
 from tiering.tradingagents.gateway.plan.stubs import Document
@@ -13,7 +13,7 @@ from tiering.tradingagents.gateway.stores.server import OWN_SCAN, UpstreamServer
 
 RECENT_SECONDS = 300
 _LISTINGS_MAX = 5
-_SERVERS = ("NetworkInterface", "MongoDB Internal Client")
+_HANDSHAKE_SECONDS = 0.2
 
 
 class RunningCommands:
@@ -81,18 +81,22 @@ class RunningCommands:
         # No listing was conclusive, so every document may be in use.
         return EVERYTHING
 
-    def direct_clients(self, operations: Sequence[Document]) -> list[str]:
-        """List the hosts of the clients that bypass the gateway, except Tiering's processes and the replicas."""
+    def direct_clients(self, server: UpstreamServer) -> list[str]:
+        """List the hosts of all clients of the server itself, also those of tools."""
+        return direct_hosts(server.operations(), set(self.connections.copy().values()))
+
+    def bypassing_clients(self, server: UpstreamServer) -> list[str]:
+        """List the hosts from which the application bypasses the gateway."""
         gateway_ids = set(self.connections.copy().values())
-        hosts = set()
-        for operation in operations:
-            if operation["type"] != "op" or "clientMetadata" not in operation or "client" not in operation:
-                continue
-            if operation.get("connectionId") in gateway_ids or operation.get("appName", "").startswith("tiering"):
-                continue
-            if not operation["clientMetadata"]["driver"]["name"].startswith(_SERVERS):
-                hosts.add(operation["client"].rpartition(":")[0])
-        return sorted(hosts)
+        operations = server.operations()
+        if not bypassing_hosts(operations, gateway_ids):
+            return []
+
+        # A connection of the gateway looks direct while it is being opened or closed.
+        time.sleep(_HANDSHAKE_SECONDS)
+        gateway_ids.update(self.connections.copy().values())
+        open_ids = {op.get("connectionId") for op in server.operations()}
+        return bypassing_hosts((op for op in operations if op.get("connectionId") in open_ids), gateway_ids)
 
     def is_dumping(self, server: UpstreamServer) -> bool:
         """Return whether `mongodump` is connected to the server itself. It reads markers and documents in any order."""

@@ -4,6 +4,19 @@ from __future__ import annotations
 
 from tiering.policy.gateway import HotWindow
 from tiering.tradingagents.gateway.stores.server import UpstreamServer
+from tiering.tradingagents.gateway.stores.state import GatewayState
+
+SHIPPED_WINDOWS = tuple(
+    f"tradingagents.{name}" for name in ("stock_daily_quotes", "stock_news", "social_media_messages")
+)
+
+
+def is_not_yet_created(server: UpstreamServer, namespace: str) -> bool:
+    """Return whether the platform's database lacks a collection of the shipped policy, which is not a mistake."""
+    if namespace not in SHIPPED_WINDOWS or GatewayState(server).has_stub({"ns": namespace}):
+        return False
+    namespaces = server.options([namespace])
+    return bool(namespaces) and namespace not in namespaces
 
 
 def window_problem(server: UpstreamServer, window: HotWindow) -> str:
