@@ -11,7 +11,7 @@ from tiering.errors import NotFound, PolicyError, TieringError
 from tiering.model import Dataset, Tier
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
-from tiering.settings import configured_policies, load_settings
+from tiering.settings import configured_policies, load_settings, read_variables
 from tiering.stores.ledger.definitions import has_been_installed
 from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.postgres.connection import Postgres
@@ -26,6 +26,8 @@ def first_commands() -> tuple[str, str]:
     moving = [dataset for dataset in datasets if dataset.policy.hot_age and "hot_to_warm" in rules_of(dataset).flows]
     if not moving:
         return "tiering policies lint && tiering install", "tiering plan"
+    if is_shipped_table(moving[0]) and any(variables.get("TIERING_PLATFORM_URL") for variables in read_variables()):
+        return "tiering install && tiering adopt copy", "tiering adopt verify"
     seed_command = " && tiering seed" if is_shipped_table(moving[0]) and not _may_have_data(datasets) else ""
     flow = "warm-to-cold" if moving[0].policy.skips_warm else "hot-to-warm"
     name = deployment_name(moving[0].policy.name)

@@ -91,6 +91,9 @@ def test_up_suggests_test_data_only_while_there_is_no_data(site, monkeypatch):
     assert first_commands()[0] == "tiering install && tiering seed"
     site.ok("install")
     assert first_commands()[0] == "tiering install && tiering seed"
+    monkeypatch.setenv("TIERING_PLATFORM_URL", "mongodb://127.0.0.1:1/tradingagents")
+    assert first_commands()[0] == "tiering install && tiering adopt copy"
+    monkeypatch.delenv("TIERING_PLATFORM_URL")
     (site.directory / "bars.csv").write_text("date,symbol,open,high,low,close,volume\n2024-01-02,SPX,1,1,1,1,1\n")
     constants = ["--set", "market=US", "--set", "timeframe=1d", "--set", "source=test"]
     site.ok("load", "bars.csv", "--dataset", "index_bars", *constants)

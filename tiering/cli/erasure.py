@@ -78,6 +78,7 @@ def erase(
         tiering erase --users-from ids.txt --reason "requests of March"
     """
     from tiering.erasure import api
+    from tiering.hooks.loader import load_platform
 
     people = _read_people(users or [], users_file)
     if not (dry_run or verify or reason.strip()):
@@ -95,6 +96,8 @@ def erase(
             locator = api.locate_people(stores, distinct_people, scan_rate)
             plans = api.plan_erasures(stores, locator)
             _note_unsearched(api.list_unsearched(locator.survey))
+            limits = load_platform().erasure_limits(stores, {person.name for person in people})
+            output.notes(f"Not covered: {limit}." for limit in limits)
             reports = [_report_plan(plans[person]) for person in people]
         else:
             reports = _erase(stores, people, reason, parse_time_option(at), except_locked, scan_rate)

@@ -44,6 +44,7 @@ from tiering.erasure.stores.postgres import statistics_mentions
 from tiering.erasure.stores.table_traces import TracedTable
 from tiering.erasure.tables import list_databases
 from tiering.erasure.witness import query_people
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle.schema import survey_subjects
 from tiering.model import Dataset, Form
 from tiering.model.document_location import DocumentLocation
@@ -130,6 +131,7 @@ class TraceSearch:
         self._limits = [f"{p.dataset}: {p.cause}" for p in locator.survey.problems if not p.effect.is_outstanding]
         if any(map(has_common_number, locator.people)):
             self._limits.append(NUMBERS_NOT_COVERED)
+        self._limits += load_platform().erasure_limits(stores, {person.name for person in locator.people})
         self._is_resumable = bool(erasures)
 
         # A piece is clean only for these erasures, so their identity is part of every piece's hash.

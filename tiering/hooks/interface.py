@@ -40,6 +40,10 @@ class Platform(Protocol):
         """
 
     @abstractmethod
+    def erasure_limits(self, stores: Stores, names: Collection[str]) -> list[str]:
+        """List what an erasure of these IDs does not cover of an adopted platform."""
+
+    @abstractmethod
     def lock_out_trims(self, server: MongoServer, ledger_url: SecretStr) -> AbstractContextManager[None]:
         """Around a dump without an oplog, which would lack what a trim removes meanwhile.
 

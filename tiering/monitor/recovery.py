@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +26,7 @@ from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.policy import recovery
 from tiering.recovery import UNREACHABLE_URL, BadProbe, NoCollection, run_probe_query
 from tiering.settings import Settings, read_policies
+from tiering.stores.ledger.definitions import has_been_installed
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import Stores
 
@@ -51,8 +53,12 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
                 if error := _find_rejection(settings, stores, probe):
                     text = f"{probe.component}: {probe.name}: {error.cause}"
                     is_minor = isinstance(error, NoCollection)  # an application may create it later
+                    hint = error.hint
+                    if is_installed and _reads_uninstalled_view(stores, probe):
+                        is_minor = True
+                        hint = "Run `tiering install`."
                     remarks.append(
-                        DoctorRemark(name, "probes", DoctorVerdict.LIMIT if is_minor else verdict, text, error.hint)
+                        DoctorRemark(name, "probes", DoctorVerdict.LIMIT if is_minor else verdict, text, hint)
                     )
                 probe_count += 1
         yield from remarks
@@ -61,6 +67,13 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
             yield DoctorRemark(name, "probes", DoctorVerdict.NOT_CHECKED, text)
         elif probes and not remarks:
             yield DoctorRemark(name, "probes", DoctorVerdict.OK, f"queries accepted: {probe_count} of {len(probes)}")
+
+
+def _reads_uninstalled_view(stores: Stores, probe: Probe) -> bool:
+    """Return whether a probe reads the view of a dataset that is not installed, as after `tiering adopt` alone."""
+    names = re.findall(r"\blive\.(\w+)", probe.query.text) if probe.query else []
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
+        return any(stores.policies.dataset(name) and not has_been_installed(connection, name) for name in names)
 
 
 def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProbe | None:

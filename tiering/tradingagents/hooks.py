@@ -44,6 +44,12 @@ class TradingPlatform(Platform):
             pass
 
     @override
+    def erasure_limits(self, stores: Stores, names: Collection[str]) -> list[str]:
+        if not stores.policies.dataset("user_configurations"):
+            return []
+        return adoption.list_erasure_limits(stores, names)
+
+    @override
     @contextmanager
     def lock_out_trims(self, server: MongoServer, ledger_url: SecretStr) -> Iterator[None]:
         if stubs.STATE_DATABASE in server.databases():

@@ -22,6 +22,7 @@ from tiering import errors
 from tiering.cli.commands import run
 from tiering.monitor.data import collect_data
 from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
+from tiering.monitor.recovery import check_probes
 from tiering.query.api import query
 from tiering.stores.postgres.connection import execute, fetch
 from tiering.tradingagents.adoption import api
@@ -261,3 +262,23 @@ def test_a_second_installation_fails_every_verdict_until_one_is_chosen(site, ser
     assert (stranger,) not in users
     assert alerts() == []
     assert run(["adopt", "verify"]) == 0
+
+
+@pytest.mark.slow
+def test_an_erasure_names_the_reports_and_a_login_name_as_not_covered(site, server, platform, capsys):
+    user = server.add_trader(MAIN, "li-ming")
+    api.follow_once(site.stores, platform, quiet)
+    select = "SELECT user_id FROM user_configurations WHERE (settings ->> 'username') = 'li-ming'"
+    assert query(site.stores, select, is_ad_hoc=True).to_pylist() == [{"user_id": user}]
+    assert run(["erase", "--user", "li-ming", "--dry-run"]) == 0
+    assert "login name" in capsys.readouterr().err
+    assert run(["erase", "--user", user, "--reason", "a request", "--json"]) == 0
+    limits = str(json.loads(capsys.readouterr().out)["proof"]["limits"])
+    assert "task_id" in limits
+    assert "login name" not in limits
+
+
+@pytest.mark.slow
+def test_after_an_adoption_alone_doctor_asks_for_the_installation(site):
+    remarks = check_probes(site.settings, site.stores, is_installed=True)
+    assert {remark.remedy for remark in remarks if "does not exist" in remark.text} == {"Run `tiering install`."}

@@ -4,6 +4,7 @@ from .databases import DatabaseReport as DatabaseReport
 from .databases import report_databases as report_databases
 from .databases import undecided_databases as undecided_databases
 from .detect import collections_in as collections_in
+from .erasure_limits import list_erasure_limits as list_erasure_limits
 from .exports import install_exported_datasets as install_exported_datasets
 from .exports import load_export as load_export
 from .exports import read_documents as read_documents
