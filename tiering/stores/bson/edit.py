@@ -35,6 +35,7 @@ _INT = struct.Struct("<i")
 _FIXED_SIZES = {1: 8, 6: 0, 7: 12, 8: 1, 9: 8, 10: 0, 16: 4, 17: 8, 18: 8, 19: 16, 127: 0, 255: 0}
 _LENGTH_FIRST = {2: 4, 3: 0, 4: 0, 5: 5, 12: 16, 13: 4, 14: 4, 15: 0}
 _NULL: Element = bytes([NULL])
+_EMPTY_DOCUMENT: Element = bytes([DOCUMENT, 5, 0, 0, 0, 0])
 _PADDING_MAX = 1_500_001  # MongoDB's own limit
 
 
@@ -105,7 +106,7 @@ def apply_update(document: bytes, update: Fields, *, may_be_newer: bool = False)
             return _apply_path_updates(document, diff, may_be_newer)
         return join_fields(_apply_delta(split_fields(document), diff))
     if b"$set" in update or b"$unset" in update:
-        return _apply_operators(document, update, may_be_newer)
+        return _apply_operators(document, update)
     if any(name.startswith(b"$") for name in update):
         names = ", ".join(name.decode() for name in update)
         raise CorruptCopy("read oplog", names, "unknown update format")
@@ -163,14 +164,38 @@ def _apply_nested_delta(element: Element, diff: Fields) -> Element:
     return build_array(values)
 
 
-def _apply_operators(document: bytes, update: Fields, may_be_newer: bool) -> bytes:
-    diff: Fields = {}
-    if b"$set" in update:
-        diff[b"updatedFields"] = update[b"$set"]
-    if b"$unset" in update:
-        names = [bytes([STRING]) + _INT.pack(len(n) + 1) + n + b"\0" for n in split_fields(update[b"$unset"][1:])]
-        diff[b"removedFields"] = build_array(names)
-    return _apply_path_updates(document, diff, may_be_newer)
+def _apply_operators(document: bytes, update: Fields) -> bytes:
+    root: Element = bytes([DOCUMENT]) + document
+    for operator in (b"$set", b"$unset"):
+        for path, value in split_fields(update.get(operator, _EMPTY_DOCUMENT)[1:]).items():
+            root = _set_path(root, path, value if operator == b"$set" else None)
+    return root[1:]
+
+
+def _set_path(container: Element, path: bytes, value: Element | None) -> Element:
+    """Apply `$set`, or `$unset` if `value` is None. MongoDB 4.4 logs the whole path, also if it has created parents."""
+    name, is_nested, rest = path.partition(b".")
+    if container[0] == DOCUMENT:
+        fields = split_fields(container[1:])
+        if is_nested and (value or name in fields):
+            fields[name] = _set_path(fields.get(name, _EMPTY_DOCUMENT), rest, value)
+        elif value:
+            fields[name] = value
+        else:
+            fields.pop(name, None)
+        return bytes([DOCUMENT]) + join_fields(fields)
+    if container[0] != ARRAY or not name.isdigit():
+        return container
+
+    items = split_array(container)
+    index = int(name)
+    if index >= len(items):
+        if value is None:
+            return container
+        _pad_array(items, index)
+        items[index] = _EMPTY_DOCUMENT
+    items[index] = _set_path(items[index], rest, value) if is_nested else value or _NULL
+    return build_array(items)
 
 
 def _apply_path_updates(document: bytes, diff: Fields, may_be_newer: bool) -> bytes:
