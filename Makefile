@@ -223,6 +223,11 @@ $(ENGINES)/postgres-14: | $(ENGINES)/etcd
 	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/postgresql" --channel conda-forge postgresql=14
 	ln -sf postgresql/bin/postgres $@
 
+# With the feature compatibility version 4.4, it writes the oplog of TradingAgents-CN's server.
+$(ENGINES)/mongod-5.0: | $(ENGINES)/etcd
+	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/mongodb" --channel conda-forge mongodb=5.0
+	ln -sf mongodb/bin/mongod $@
+
 # Debian's pgBackRest with Debian's PostgreSQL, which it supports. They are extracted with the libraries that are missing here.
 $(ENGINES)/pgbackrest:
 	@mkdir -p $(ENGINES)/{lists/partial,backrest} && cd $(ENGINES)
@@ -235,13 +240,13 @@ $(ENGINES)/pgbackrest:
 	rm -rf ./*.deb usr/lib/postgresql/*/lib/{bitcode,llvmjit*} usr/share/{doc,locale}
 	ln -sf backrest/usr/bin/pgbackrest ..
 
-engines: $(ENGINES)/pgbackrest $(ENGINES)/pgbouncer $(ENGINES)/postgres-14
+engines: $(ENGINES)/pgbackrest $(ENGINES)/pgbouncer $(ENGINES)/postgres-14 $(ENGINES)/mongod-5.0
 engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool $(ENGINES)/minio ## run the tests that need Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
 	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
-	  tests/flows/test_pgbackrest.py \
+	  tests/flows/test_pgbackrest.py tests/backup/mongo/test_old_oplog.py tests/tradingagents/test_pitr.py \
 	  tests/recovery/test_logical_backups.py::test_a_lost_server_is_drilled_and_recovered_with_every_row \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 

@@ -1,6 +1,14 @@
 # Added to compose.yaml, runs Tiering beside the containers of TradingAgents-CN (docs/tradingagents/compose.md).
 # It needs the .env that `python3 infra/make_env.py --platform ../TradingAgents-CN/.env` writes.
+x-files: &files # the platform's directory `data`, for its backups
+  environment: {TIERING_APP_DATA_DIR: null}
+  volumes: ["${TIERING_APP_DATA_DIR:-/dev/null}:${TIERING_APP_DATA_DIR:-/mnt/no-application-data}:ro"]
+
 services:
+  install: *files
+  worker: *files
+  services: *files
+
   grafana:
     environment: {GF_SERVER_HTTP_PORT: 3001} # the platform's frontend has 3000
 

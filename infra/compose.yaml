@@ -55,7 +55,7 @@ x-app: &app
     PREFECT_API_AUTH_STRING:
     PREFECT_API_KEY:
     PREFECT_UI_URL:
-    SERVICES: ${SERVICES:-monitor postgresql-log mongodb-log heartbeat log-gaps housekeeping lake-service}
+    SERVICES: ${SERVICES:-monitor postgresql-log mongodb-log platform-log heartbeat log-gaps housekeeping lake-service}
     TIERING_HOT_PG_URL:
     TIERING_WARM_PG_URL:
     TIERING_HOT_MONGO_URL:

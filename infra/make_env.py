@@ -91,7 +91,9 @@ def platform_lines(file: str) -> dict[str, str]:
     path = f"{given.get('DATABASE') or 'tradingagents'}?authSource={given.get('AUTH_SOURCE') or 'admin'}"
     return make_lines(COMPOSE | {"mongo": f"127.0.0.1:{MONGO_PORT_BESIDE_PLATFORM}"}) | {
         "MONGO_PORT": MONGO_PORT_BESIDE_PLATFORM,
-        "TIERING_PLATFORM_URL": f"{login}@127.0.0.1:27017/{path}",
+        # As a replica set, the server announces a name that only the platform's containers know.
+        "TIERING_PLATFORM_URL": f"{login}@127.0.0.1:27017/{path}&directConnection=true",
+        "TIERING_APP_DATA_DIR": str(Path(file).absolute().parent.resolve() / "data"),
         "GATEWAY_PLATFORM_URL": f"{login}@mongodb:27017/{path}",
     }
 

@@ -84,6 +84,7 @@ PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_
 BACKGROUND_SERVICES = {
     "postgresql-log": {"postgres", "s3"},
     "mongodb-log": {"mongo", "s3"},
+    "platform-log": set(),  # idle unless TIERING_PLATFORM_URL names a replica set
     "heartbeat": set(SERVICES),
     "log-gaps": set(),
     "monitor": set(),

@@ -19,12 +19,12 @@ from deployments.runtime.memory import release_memory_periodically
 from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from deployments.runtime.service_status import ServiceStatus, write_statuses
 from tiering.errors import TieringError, TransientError
-from tiering.model.backup import StoreName
+from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.text import lines
 from tiering.process.service import Reporter, Service
 
 NAMES = (
-    *("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror"),
+    *("postgresql-log", "mongodb-log", "platform-log", "heartbeat", "log-gaps", "monitor", "mirror"),
     *("gateway", "lake-service", "housekeeping"),
 )
 RESTART_DELAYS = (DELAY_SECONDS, 300.0)
@@ -39,10 +39,11 @@ def make_service(name: str, log: Reporter) -> Service:
             from tiering.backup import ArchiverSupervisor, WalArchiveService
 
             return ArchiverSupervisor(log, StoreName.POSTGRESQL, lambda: WalArchiveService(log))
-        case "mongodb-log":
+        case "mongodb-log" | "platform-log":
             from tiering.backup import ArchiverSupervisor
 
-            return ArchiverSupervisor(log, StoreName.MONGODB, lambda: _make_oplog_service(log))
+            source = PLATFORM if name == "platform-log" else ""
+            return ArchiverSupervisor(log, StoreName.MONGODB, lambda: _make_oplog_service(log, source), source)
         case "heartbeat":
             from tiering.recovery import HeartbeatService
 
@@ -75,10 +76,10 @@ def make_service(name: str, log: Reporter) -> Service:
             return GapWatch(log)
 
 
-def _make_oplog_service(log: Reporter) -> Service:
+def _make_oplog_service(log: Reporter, source: str) -> Service:
     from tiering.backup import OplogArchiveService
 
-    return OplogArchiveService(log)
+    return OplogArchiveService(log, source or None)
 
 
 def run_services(names: Sequence[str], logs: Path | None) -> int:

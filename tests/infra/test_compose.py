@@ -91,6 +91,7 @@ def test_every_line_of_env_reaches_the_configuration_backup() -> None:
     for service in SERVICES.values():
         used |= {name for name, value in service.get("environment", {}).items() if value is None}
     passed = {name.removeprefix("HOST_ENV_") for name in SERVICES["worker"]["environment"]}
+    passed |= set(yaml.safe_load((INFRA / "compose.platform.yaml").read_text())["services"]["worker"]["environment"])
     assert used - passed == {"TIERING_VERSION"}, "only the image's tag follows the checkout"
 
 

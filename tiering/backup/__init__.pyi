@@ -69,6 +69,7 @@ from .primary import confirm_primary as confirm_primary
 from .primary import empty_server_error as empty_server_error
 from .redis.take import take_redis_backup as take_redis_backup
 from .retention import RetentionResult as RetentionResult
+from .source_inventory import compare_with_source as compare_with_source
 from .sources import MAIN as MAIN
 from .sources import POSTGRES_SCHEMES as POSTGRES_SCHEMES
 from .sources import database_of as database_of

@@ -419,7 +419,7 @@ def check_archives(
 
     gaps: list[LogGap] = []
     for store in read_strategy(settings).archived:
-        for source, url in sources_of(settings, store).items():
+        for source, url in sources_to_back_up(settings, store).items():
             check = partial(problems, store, source, url)
             texts = idle_filter.run(url, check) if idle_filter and store is StoreName.POSTGRESQL else check()
             gaps += [LogGap(store, source, text) for text in texts]

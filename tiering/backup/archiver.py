@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.backup.catalogue import open_catalogue
-from tiering.backup.sources import sources_of
+from tiering.backup.sources import sources_of, sources_to_back_up
 from tiering.model.backup import StoreName
 from tiering.policy.backups import parse_strategy
 from tiering.policy.parser import parse_policies
@@ -25,11 +25,15 @@ class ArchiverSupervisor(Service):
     """Runs the service from `make_service` while the store has a server and `log: continuous`, and idles otherwise.
 
     The policy file is read again every `POLICY_SECONDS`. An unreadable or invalid one never stops the archiving.
+    `source` names a server that few installations have, so its absence is not reported.
     """
 
-    def __init__(self, report: Reporter, store: StoreName, make_service: Callable[[], Service]) -> None:
+    def __init__(
+        self, report: Reporter, store: StoreName, make_service: Callable[[], Service], source: str = ""
+    ) -> None:
         self._report = report
         self._store = store
+        self._source = source
         self._make = make_service
         self._settings = load_settings()
         self._running: Service | None = None
@@ -37,8 +41,8 @@ class ArchiverSupervisor(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
-        if not sources_of(self._settings, self._store):
-            if self._should_archive(False):
+        if not self._has_server():
+            if not self._source and self._should_archive(False):
                 self._report(f"not archiving: backup_strategy.{self._store} has `log: continuous`, but no URL is set")
             self._is_idle = True
             stop.wait()
@@ -69,6 +73,11 @@ class ArchiverSupervisor(Service):
     @override
     def result(self) -> dict[str, object]:
         return self._running.result() if self._running else {}
+
+    def _has_server(self) -> bool:
+        if self._source:
+            return self._source in sources_to_back_up(self._settings, self._store)
+        return bool(sources_of(self._settings, self._store))
 
     def _should_archive(self, is_archiving: bool) -> bool:
         """Return whether the policy asks for archiving. With an invalid file, return the current `is_archiving`."""

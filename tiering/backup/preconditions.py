@@ -10,6 +10,7 @@ from typing_extensions import override
 
 from tiering.backup.api import backups_to_take
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo.standalone import lacks_oplog
 from tiering.backup.mongo.take import AWAITS_RESTORE, ensure_incarnation, is_awaiting_restore
 from tiering.backup.postgres.logical.take import database_urls, find_dump_tools, tiered_datasets
 from tiering.backup.postgres.wal.admit import admit_server
@@ -23,7 +24,7 @@ from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal_stream import WalStream
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AlreadyExists
-from tiering.model.backup import PLATFORM, StoredObject, StoreName
+from tiering.model.backup import StoredObject, StoreName
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.inventory import read_inventory
@@ -76,7 +77,7 @@ def _try_postgres(settings: Settings, catalogue: Catalogue, source: str, url: Se
 
 def _try_mongo(catalogue: Catalogue, source: str, url: SecretStr) -> None:
     with MongoServer(url, source) as server:
-        if source != PLATFORM and not server.is_standalone():
+        if not lacks_oplog(server):
             if is_awaiting_restore(catalogue, server, source):
                 raise empty_server_error(StoreName.MONGODB, source)
             incarnation = server.incarnation()

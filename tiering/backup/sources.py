@@ -68,7 +68,7 @@ def choose_source(settings: Settings, store: StoreName, source: str | None) -> t
         SettingsError: the store is not configured.
         BadArgument: the name is unknown, or is missing although there are two servers.
     """
-    sources = sources_of(settings, store)
+    sources = sources_to_back_up(settings, store) if source else sources_of(settings, store)
     if not sources:
         raise SettingsError("read settings", f"{store} URL", "not set", "Set it, or run `tiering up`.")
     if source is None and len(sources) == 1:

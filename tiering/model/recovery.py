@@ -22,6 +22,10 @@ class Recovery(StrEnum):
     PARTIAL = "partial"
 
 
+PLATFORM_COMPONENT = "mongodb/platform"
+"""The server of TIERING_PLATFORM_URL, which every full drill of tier 1 includes."""
+
+
 class Component(StrEnum):
     """The built-in components: the stores and the moves. The policy file defines those of applications."""
 
@@ -106,6 +110,7 @@ class Objectives:
         detection: the time to detect an incident; added to every measured RTO.
         probe: the time within which a component's probe query must return.
         unused: the components that the policy file defines but puts in no tier.
+        platform_rpo: the RPO of `PLATFORM_COMPONENT`; by default, that of tier 1.
     """
 
     tiers: tuple[Objective, ...]
@@ -113,6 +118,7 @@ class Objectives:
     detection: timedelta
     probe: timedelta
     unused: tuple[str, ...] = ()
+    platform_rpo: timedelta | None = None
 
     def of(self, tier: int) -> Objective:
         """Return a tier's objectives; raise KeyError if there is no such tier."""

@@ -11,7 +11,6 @@ from tiering.backup import (
     api,
     list_open_losses,
     parse_start_time,
-    sources_of,
     sources_to_back_up,
 )
 from tiering.model.backup import BackupState
@@ -77,7 +76,7 @@ def collect_archive_gaps(settings: Settings, catalogue: Catalogue, idle_filter: 
     problems: dict[Series, list[str]] = {
         Series("archive_gaps", f"{store}/{source}"): []
         for store in api.read_strategy(settings).archived
-        for source in sources_of(settings, store)
+        for source in sources_to_back_up(settings, store)
     }
     for gap in api.check_archives(settings, catalogue, datetime.now(UTC), ARCHIVE_LAG_MAX, idle_filter):
         problems.setdefault(Series("archive_gaps", f"{gap.store}/{gap.source}"), []).append(gap.text)

@@ -67,6 +67,7 @@ from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
 from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
 from tiering.stores.mongo.obstacles import find_obstacles, find_validator_obstacles
+from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.ports import Bucket
@@ -186,16 +187,20 @@ def _check_mongo_server(settings: Settings, server: str, url: SecretStr) -> Iter
 
 
 def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
-    """Check the server of TradingAgents-CN, which is only read, and backed up without its oplog."""
+    """Check the server of TradingAgents-CN, which has PITR only if its oplog can be archived."""
     facts = mongo_facts(url, server)
     yield check_mongo_version(server, facts)
     if facts.time_series:
         text = f"time series collections are left out of backups: {', '.join(facts.time_series)}"
         yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, "Store the series in ordinary collections.")
     else:
-        yield DoctorRemark(
-            server, "backups", DoctorVerdict.OK, "full backups of the databases that our user may read; no PITR"
-        )
+        yield DoctorRemark(server, "backups", DoctorVerdict.OK, "full backups of the databases that our user may read")
+    with MongoServer(url, server) as mongo:
+        if mongo.can_be_archived():
+            yield DoctorRemark(server, "PITR", DoctorVerdict.OK, "its oplog can be archived")
+        else:
+            text = "no PITR: it is not a replica set, or our user lacks the rights to archive its oplog"
+            yield DoctorRemark(server, "PITR", DoctorVerdict.LIMIT, text, "See docs/tradingagents/recovery.md.")
 
 
 def _missing_program(server: str, find: Callable[[], object]) -> Iterator[DoctorRemark]:

@@ -16,7 +16,7 @@ from tiering.policy.reader import PolicyKey, read_sections, read_yaml
 from tiering.policy.usage import hot_store
 
 SECTION = "disaster_recovery"
-KEYS = ("tiers", "components", "incidents", "detection", "probe")
+KEYS = ("tiers", "components", "incidents", "detection", "probe", "platform_rpo")
 _RPO_MARGIN_SECONDS = 20.0  # for a slow upload and its retries
 RECOVERIES = {
     Incident.COMPLETE_OUTAGE: Recovery.FULL,
@@ -99,6 +99,7 @@ def read_objectives(body: object, at: PolicyKey) -> Objectives:
         detection=(at / "detection").read_duration(fields.get("detection", "60s")),
         probe=(at / "probe").read_duration(fields.get("probe", "1s")),
         unused=tuple(name for name in own_components if name not in used_names),
+        platform_rpo=(at / "platform_rpo").read_duration(fields["platform_rpo"]) if "platform_rpo" in fields else None,
     )
 
 

@@ -15,8 +15,8 @@ from datetime import UTC, datetime
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup import Catalogue, Vault, database_of, find_empty_mongo_sources, open_vault
-from tiering.model.backup import StoreName
+from tiering.backup import Catalogue, Vault, database_of, find_empty_mongo_sources, open_vault, sources_to_back_up
+from tiering.model.backup import PLATFORM, StoreName
 from tiering.policy.parser import parse_policies
 from tiering.policy.recovery import find_objectives
 from tiering.policy.usage import referenced_files
@@ -157,6 +157,8 @@ def site_of(settings: Settings, policies: str) -> dict[str, str]:
         url: SecretStr | None = getattr(settings, f"{key}_url")
         if url is not None:
             site[key] = database_of(url)
+    if PLATFORM in sources_to_back_up(settings, StoreName.MONGODB):
+        site[PLATFORM] = "configured"
     site.setdefault("warm_mongo", site.get("hot_mongo", ""))
     return site
 

@@ -22,8 +22,9 @@ from functools import cached_property, partial
 from tiering import errors
 from tiering.backup import Catalogue, PastVault, StoreBackups, measure_clock_offset
 from tiering.backup.api import backups_of
-from tiering.model.backup import StoreName
+from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.recovery import (
+    PLATFORM_COMPONENT,
     Beat,
     Defect,
     DrillPlan,
@@ -31,6 +32,7 @@ from tiering.model.recovery import (
     Incident,
     Measured,
     Pick,
+    Recovery,
     RecoveryPoint,
     StageOutcome,
     Window,
@@ -40,6 +42,7 @@ from tiering.model.text import TimeStyle, format_time, plural
 from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill
+from tiering.recovery.platform_drill import drill_platform
 from tiering.recovery.restored_point import RestoredPoint
 from tiering.recovery.run import DrillKit, DrillRun, defect_code
 
@@ -98,6 +101,7 @@ class RecoveryDrill:
         self._check = check
         self._is_quick = is_quick
         self._windows: list[tuple[StoreBackups, Window]] = []
+        self._platform_window: tuple[StoreBackups, Window] | None = None
         self._points: tuple[RecoveryPoint, ...] = ()
         self._restored: dict[Pick, RestoredPoint] = {}
         self._activity = threading.Condition()
@@ -109,7 +113,9 @@ class RecoveryDrill:
         run = self._run
         with self._enter_stage() as defects:
             with run.phase("choose"):
-                self._windows = _find_windows(run)
+                clock_offset = _compare_clocks(run)
+                self._windows = _find_windows(run, clock_offset)
+                self._platform_window = _find_platform_window(run, clock_offset)
             windows = [window for _, window in self._windows]
             self._points = drill.choose_points(windows, run.seed)[: 1 if self._is_quick else None]
             if not self._points:
@@ -154,6 +160,8 @@ class RecoveryDrill:
         """Run a component's probes on the stores at the latest point. The end of its last probe determines its RTO."""
         run = self._run
         with self._enter_stage() as defects:
+            if component == PLATFORM_COMPONENT and self._platform_window:
+                drill_platform(run, *self._platform_window)
             for probe in (probe for probe in run.scope.probes if probe.component == component):
                 # `_matching_lake` may restore further stores, so only the lake's probes evaluate it.
                 restored = self._matching_lake if StoreName.LAKE in probe.stores else self._restored[Pick.LATEST]
@@ -234,7 +242,8 @@ class RecoveryDrill:
         sources = tuple(backups.subject for backups, _ in self._windows)
         times = ", ".join(f"{point.pick} {format_time(point.at, TimeStyle.SECOND)}" for point in self._points)
         outcome = StageOutcome(f"{plural(len(self._points), 'recovery point')}: {times}", tuple(defects))
-        return DrillPlan(sources, self._points, self._run.scope.components, outcome)
+        components = self._run.scope.components + ((PLATFORM_COMPONENT,) if self._platform_window else ())
+        return DrillPlan(sources, self._points, components, outcome)
 
 
 def run_stages(drill: RecoveryDrill) -> DrillReport:
@@ -308,40 +317,59 @@ def _as_of_incident(run: DrillRun, backups: StoreBackups, clock_offset: timedelt
     return backups_of(catalogue, backups.store, backups.source, backups.scratch_dir)
 
 
-def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
-    """Find each store's recovery window at the incident. A missing or stale backup is a defect."""
+def _find_window(run: DrillRun, source: StoreBackups, clock_offset: timedelta) -> tuple[StoreBackups, Window] | None:
+    """Find a source's recovery window at the incident. A missing or stale backup is a defect."""
+    subject = source.subject
+    try:
+        backups = _as_of_incident(run, source, clock_offset)
+        newest_at = backups.newest_entry().backup.began_at
+        window = backups.window()
+
+        # Without an archive of the WAL or oplog, only the end of the window is restored.
+        if backups.store in run.kit.unarchived and not backups.is_logical:
+            run.ends[subject] = window.ends
+            window = Window(window.store, window.source, window.ends, window.ends, (window.ends,))
+        if (ahead := window.ends - run.incident_at) > CLOCK_SKEW_MAX:
+            text = f"what was stored by the incident is dated up to {ahead.total_seconds():.0f} s after it"
+            run.add_defect("clock_skew", subject, text)
+        if window.gap:
+            run.add_defect("log_gap", subject, window.gap)
+    except errors.TieringError as exc:
+        run.add_defect(defect_code(exc), subject, str(exc))
+        return None
+
+    interval = run.kit.cadence.get(backups.store)
+    overdue_by = drill.overdue_duration(newest_at, interval, run.incident_at, GRACE) if interval else None
+    if overdue_by is not None:
+        text = f"the newest backup is from {format_time(newest_at)}; the next one is overdue by {overdue_by}"
+        run.add_defect("stale_backup", subject, text)
+    # A drill compares its recovery points with each other, so they must be on one timeline.
+    return backups, replace(window, holes=window.holes + window.abandoned)
+
+
+def _find_platform_window(run: DrillRun, clock_offset: timedelta) -> tuple[StoreBackups, Window] | None:
+    """Find the window of the application's own server, if this drill includes it."""
+    if run.objective.tier != 1 or run.scope.recovery is not Recovery.FULL or not run.kit.sources:
+        return None
+    backups = backups_of(Catalogue(run.kit.vault), StoreName.MONGODB, PLATFORM, run.kit.sources[0].scratch_dir)
+    has_backups = any(listed.exists for listed in backups.catalogue.list_backups(backups.store, PLATFORM))
+    with suppress(errors.TieringError):  # a later phase reports the same error
+        run.has_platform = PLATFORM in baseline.read_newest(run.kit.vault).site
+    if run.has_platform and has_backups:
+        return _find_window(run, backups, clock_offset)
+    if run.has_platform:
+        run.add_defect("missing_backup", backups.subject, "the bucket has no backup of it")
+    elif has_backups:
+        run.notes.append(f"{backups.subject} was not drilled, because the heartbeat has no TIERING_PLATFORM_URL")
+    return None
+
+
+def _find_windows(run: DrillRun, clock_offset: timedelta) -> list[tuple[StoreBackups, Window]]:
+    """Find the recovery windows of the stores in scope."""
     pairs = []
-    clock_offset = _compare_clocks(run)
     for source in run.kit.sources:
-        if source.store not in run.scope.stores:
-            continue
-        subject = source.subject
-        try:
-            backups = _as_of_incident(run, source, clock_offset)
-            newest_at = backups.newest_entry().backup.began_at
-            window = backups.window()
-
-            # Without an archive of the WAL or oplog, only the end of the window is restored.
-            if backups.store in run.kit.unarchived and not backups.is_logical:
-                run.ends[subject] = window.ends
-                window = Window(window.store, window.source, window.ends, window.ends, (window.ends,))
-            # A drill compares its recovery points with each other, so they must be on one timeline.
-            pairs.append((backups, replace(window, holes=window.holes + window.abandoned)))
-            if (ahead := window.ends - run.incident_at) > CLOCK_SKEW_MAX:
-                text = f"what was stored by the incident is dated up to {ahead.total_seconds():.0f} s after it"
-                run.add_defect("clock_skew", subject, text)
-            if window.gap:
-                run.add_defect("log_gap", subject, window.gap)
-        except errors.TieringError as exc:
-            run.add_defect(defect_code(exc), subject, str(exc))
-            continue
-
-        interval = run.kit.cadence.get(backups.store)
-        overdue_by = drill.overdue_duration(newest_at, interval, run.incident_at, GRACE) if interval else None
-        if overdue_by is not None:
-            text = f"the newest backup is from {format_time(newest_at)}; the next one is overdue by {overdue_by}"
-            run.add_defect("stale_backup", subject, text)
-
+        if source.store in run.scope.stores and (pair := _find_window(run, source, clock_offset)):
+            pairs.append(pair)
     for store in run.scope.stores:
         if not any(backups.store is store for backups in run.kit.sources):
             run.add_defect("missing_backup", store, "the bucket has no backup of it")
@@ -395,6 +423,8 @@ def _build_report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat |
         measured.append(
             Measured(component, is_recovered, rto, rpo, run.objective.rto, run.objective.rpo, text, borrowed_from)
         )
+    if run.has_platform:
+        measured.append(_measure_platform(run))
     _note_snapshots(run)
     return DrillReport(
         drill_id=f"{format_time(run.began_at, TimeStyle.ID_MICROSECOND)}-tier{run.objective.tier}-{run.incident}",
@@ -413,6 +443,17 @@ def _build_report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat |
         defects=tuple(run.defects),
         notes=tuple(run.notes),
     )
+
+
+def _measure_platform(run: DrillRun) -> Measured:
+    objectives = run.kit.objectives
+    rpo_objective = objectives.platform_rpo or run.objective.rpo
+    if run.platform_reached_at is None:
+        return Measured(PLATFORM_COMPONENT, False, None, None, run.objective.rto, rpo_objective, "it was not restored")
+    seconds, [text] = run.answered[PLATFORM_COMPONENT]
+    rto = run.began_at - run.incident_at + objectives.detection + timedelta(seconds=seconds)
+    rpo = max(run.incident_at - run.platform_reached_at, timedelta(0))
+    return Measured(PLATFORM_COMPONENT, True, rto, rpo, run.objective.rto, rpo_objective, text)
 
 
 def _note_snapshots(run: DrillRun) -> None:

@@ -104,6 +104,7 @@ class DrillRun(DrillFindings):
         failed: the components with a failed probe.
         reached: the time up to which each store's data was restored.
         ends: the end of each source's recovery window, if that is the only time that it is restored to.
+        has_platform: the drill includes the application's own server, which was restored up to `platform_reached_at`.
     """
 
     kit: DrillKit
@@ -118,6 +119,8 @@ class DrillRun(DrillFindings):
     failed: set[str] = field(default_factory=set)
     reached: dict[StoreName, datetime] = field(default_factory=dict)
     ends: dict[str, datetime] = field(default_factory=dict)
+    has_platform: bool = False
+    platform_reached_at: datetime | None = None
 
 
 def defect_code(error: errors.TieringError) -> str:

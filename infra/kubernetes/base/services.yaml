@@ -29,6 +29,7 @@ spec:
             - --home=/tmp/prefect
             - postgresql-log
             - mongodb-log
+            - platform-log
             - heartbeat
             - log-gaps
             - housekeeping

@@ -42,7 +42,7 @@ from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_re
 from tiering.embedded import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, TieringError, Unsupported
 from tiering.hooks.loader import load_platform
-from tiering.model.backup import PLATFORM, Backup, BackupKind, BackupState, LogRange, StoreName
+from tiering.model.backup import Backup, BackupKind, BackupState, LogRange, StoreName
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.settings import Settings
@@ -75,7 +75,7 @@ class MongoBackups(StoreBackups):
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
         with MongoServer(url, self.source) as server:
-            if self.source == PLATFORM or server.is_standalone():  # the platform's server is only read
+            if standalone.lacks_oplog(server):
                 return standalone.take_backup(self.catalogue, server, settings.warm_pg_url, now, progress)
         return take_mongo_backup(self.catalogue, url, self.source, now, progress)
 
@@ -204,6 +204,7 @@ class MongoBackups(StoreBackups):
                 self.catalogue, self._recovery_target(at), url, now=at, source=self.source, holds_ttl=True
             )
             facts = {"documents": result.documents, "entries": result.entries, "position": result.at}
+            facts |= {"written_at": result.written_at, "backup_counts": result.backup_counts}
             backup = self.catalogue.entry(result.backup_id).backup
             # A dump without an oplog is certain to have only the writes from before its start.
             complete_at = backup.began_at if is_standalone(backup) else at
@@ -293,7 +294,7 @@ class MongoBackups(StoreBackups):
             if (incarnation := server.incarnation()) and incarnation.is_side_copy:
                 primary = replace(incarnation, is_side_copy=False)
                 server.record_incarnation(primary, note="it replaced the primary", now=datetime.now(UTC))
-            if self.source != PLATFORM and not server.is_standalone():
+            if not standalone.lacks_oplog(server):
                 assign_incarnation(server, datetime.now(UTC))
                 name = ensure_incarnation(self.catalogue, server, self.source, datetime.now(UTC)).name
                 confirm_primary(self.catalogue, self.store, self.source, name)

@@ -336,6 +336,13 @@ class _OplogArchiver:
     ) -> tuple[list[RawEntry], OplogPosition]:
         """Check that the oplog still has the last archived entry. Return the later ones, and the next range's start."""
         entries = _first_entries(cursor)
+        if self.server.has_run_standalone(after=archive_end.at):
+            # The gap reaches to the present, because it is unknown between which entries those writes belong.
+            resumes = max(self.server.await_majority(), archive_end.ends.following)
+            reason = "the server has run without its replica set, and so without an oplog"
+            self.on_gap(OplogGap(self.source, incarnation, str(archive_end.at), str(resumes), reason))
+            return entries, resumes
+
         at_last = [raw for position, raw in entries if position == archive_end.at]
         if at_last == archive_end.last and (at_last or self.server.oldest_position() <= archive_end.at):
             return [entry for entry in entries if entry[0] > archive_end.at], archive_end.ends

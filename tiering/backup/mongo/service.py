@@ -11,10 +11,11 @@ from typing_extensions import override
 from tiering import errors
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo import oplog
+from tiering.backup.mongo.standalone import lacks_oplog
 from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.sources import choose_source
 from tiering.backup.upload_pace import UploadPace
-from tiering.model.backup import StoreName
+from tiering.model.backup import PLATFORM, StoreName
 from tiering.process.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.mongo.server.connection import MongoServer
@@ -49,8 +50,11 @@ class OplogArchiveService(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
-        if self._is_standalone(default=False):
-            self._report(f"not archiving until MongoDB {self.source} is a replica set: it has only full backups")
+        # The platform's server is usually standalone, and may start after us.
+        is_platform = self.source == PLATFORM
+        if self._is_standalone(default=is_platform):
+            condition = "is a replica set that we can read" if is_platform else "is a replica set"
+            self._report(f"not archiving until MongoDB {self.source} {condition}: it has only full backups")
             self._is_ready = True
             while not stop.wait(self._again_seconds) and self._is_standalone(default=True):
                 pass
@@ -91,7 +95,7 @@ class OplogArchiveService(Service):
 
     def _is_standalone(self, *, default: bool) -> bool:
         with suppress(errors.TransientError), MongoServer(self._url, self.source, oplog.TIMEOUT_SECONDS) as server:
-            return server.is_standalone()
+            return lacks_oplog(server)
         return default
 
     def _on_gap(self, gap: oplog.OplogGap) -> None:

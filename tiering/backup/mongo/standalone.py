@@ -29,7 +29,7 @@ from tiering.backup.stores.mongo.source_reading import read_collections
 from tiering.errors import AccessDenied, CommitConflict
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle.plan import MARKS_COLLECTION
-from tiering.model.backup import Backup, BackupKind, StoreName
+from tiering.model.backup import PLATFORM, Backup, BackupKind, StoreName
 from tiering.model.text import abbreviate
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
@@ -48,6 +48,11 @@ _APPLICATION_ORDER = (True, False, False)
 def is_standalone(backup: Backup) -> bool:
     """Return whether a backup was taken without an oplog."""
     return backup.incarnation == TIMELINE
+
+
+def lacks_oplog(server: MongoServer) -> bool:
+    """Return whether a server is backed up without its oplog. The platform's login may be allowed only to read."""
+    return not server.can_be_archived() if server.name == PLATFORM else server.is_standalone()
 
 
 def take_backup(

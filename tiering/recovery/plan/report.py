@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any
 
-from tiering.model.recovery import DrillReport, Measured, RegionIncident
+from tiering.model.recovery import PLATFORM_COMPONENT, DrillReport, Measured, RegionIncident
 from tiering.model.text import TimeStyle, format_time, markdown
 
 BAD_PROBE = "bad_probe"
@@ -57,6 +57,8 @@ ACTIONS = {
 }
 """The next action for each defect code."""
 
+_ANY_RPO = "back up, or archive WAL or oplog, more often."
+_PLATFORM_RPO = "it needs a replica set and the service platform-log (docs/tradingagents/recovery.md)."
 _ANY_ACTION = "Read the defect's description and the run's log."
 
 
@@ -136,7 +138,8 @@ def actions_of(report: DrillReport) -> list[str]:
         if measured.rto is not None and measured.rto > measured.rto_objective:
             actions.append(f"{measured.component} missed its RTO: see Timing; use larger servers or smaller backups.")
         if measured.rpo is not None and measured.rpo > measured.rpo_objective:
-            actions.append(f"{measured.component} missed its RPO: back up, or archive WAL or oplog, more often.")
+            remedy = _PLATFORM_RPO if measured.component == PLATFORM_COMPONENT else _ANY_RPO
+            actions.append(f"{measured.component} missed its RPO: {remedy}")
         if not measured.is_recovered and not report.defects:
             actions.append(f"{measured.component} was not recovered.")
     return list(dict.fromkeys(actions)) or ["None. The next drill runs on schedule."]

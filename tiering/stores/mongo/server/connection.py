@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -22,7 +23,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.read_concern import ReadConcern
 
-from tiering.errors import PermanentError, StoreUnavailable
+from tiering.errors import AccessDenied, PermanentError, StoreUnavailable
 from tiering.stores.mongo.client import LazyClient
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.position import OplogPosition
@@ -163,6 +164,27 @@ class MongoServer:
         """
         hello = self._greet_mongod()
         return not ("setName" in hello or hello.get("isreplicaset"))
+
+    def can_be_archived(self) -> bool:
+        """Return whether the server has an oplog, and our user may read it and record an incarnation."""
+        if not self.read_server_info()["replica_set"]:
+            return False
+        try:
+            self.oldest_position()
+            self.oldest_transaction()
+            with map_errors("query", self.name):
+                self._incarnation_collection().update_many({"_id": {"$in": []}}, {"$unset": {"unused": True}})
+        except AccessDenied:
+            return False
+        return True
+
+    def has_run_standalone(self, after: OplogPosition) -> bool:
+        """Return whether the server was started without its replica set after a position. Such writes have no oplog."""
+        options = {f"cmdLine.replication.{name}": {"$exists": False} for name in ("replSet", "replSetName")}
+        query = {"startTime": {"$gte": datetime.fromtimestamp(after.seconds, UTC)}, **options}
+        with suppress(PermanentError), map_errors("query", self.name):  # hosted services show only the oplog
+            return self.database("local")["startup_log"].find_one(query) is not None
+        return False
 
     def _greet_mongod(self) -> Mapping[str, Any]:
         with map_errors("query", self.name):

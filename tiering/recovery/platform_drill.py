@@ -1,0 +1,45 @@
+"""The part of a drill that restores the application's own MongoDB server, `TIERING_PLATFORM_URL`.
+
+That server gets no heartbeats, and is recovered on its own. So it is restored to its own latest point, and its RPO is
+the age of the last oplog entry that the restore has applied. An idle replica set writes one every ten seconds.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import cast
+
+from tiering import errors
+from tiering.backup import RestoredStore, StoreBackups, compare_with_source
+from tiering.model.recovery import PLATFORM_COMPONENT, Window
+from tiering.model.text import TimeStyle, format_time, plural
+from tiering.recovery.run import DrillRun
+
+
+def drill_platform(run: DrillRun, backups: StoreBackups, window: Window) -> None:
+    """Restore and verify the server, and record its answer and the time that it reaches. A failure is a defect."""
+    with run.phase("restore", backups.subject), backups.restore_to_scratch(window.ends) as copy:
+        for defect in backups.check(copy):
+            run.add_defect(defect.code, defect.subject, defect.text)
+        databases = _verify_databases(backups, copy)
+        reached_at = cast("datetime | None", copy.facts["written_at"]) or copy.at
+        run.platform_reached_at = reached_at
+        text = f"{databases}, as of {format_time(reached_at, TimeStyle.SECOND)}"
+        run.answered[PLATFORM_COMPONENT] = (run.elapsed(), [text])
+
+        remarks = ["only its latest point was restored, and trimmed documents were not recalled", *copy.remarks]
+        if window.moments:
+            remarks.append("it has no PITR, so its RPO is the age of its last backup")
+        run.notes += [f"{backups.subject}: {remark}" for remark in remarks]
+
+
+def _verify_databases(backups: StoreBackups, copy: RestoredStore) -> str:
+    """Compare a restore with what the server itself had counted, and name its databases."""
+    counts = cast("dict[str, int]", copy.facts["backup_counts"])
+    compare_with_source(backups.catalogue.vault, backups.catalogue.entry(copy.backup_id).backup, counts, "document")
+    documents = cast(int, copy.facts["documents"])
+    if not documents:
+        hint = "Check TIERING_PLATFORM_URL, and what its user may read."
+        raise errors.VerificationError("verify", backups.subject, "the restored server has no document", hint)
+    databases = sorted({namespace.partition(".")[0] for namespace in counts})
+    return f"{plural(documents, 'document')}, from a backup of {', '.join(databases) or 'no database'}"
