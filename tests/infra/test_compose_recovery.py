@@ -163,7 +163,6 @@ def test_a_lost_host_returns_from_the_kit_although_its_recovery_is_interrupted(s
     assert "nothing was written" in wrong_key.stderr
     made = run_program(command, site.checkout, kit | {"PATH": os.defpath})
     assert made.returncode == 0, made.stderr
-    del before["PREFECT_SERVER_DATABASE_CONNECTION_URL"]  # only Kubernetes uses it
     assert dotenv_values(compose.env_file) == before | kit
     assert (site.checkout / "deployments/policies.yaml").read_text() == POLICY
     compose.load([site.checkout / "infra/compose.yaml"])

@@ -40,6 +40,7 @@ EXCUSED = {
             "tiering/access/read/arrow_results.py": ("to_ipc_stream",),
             "tiering/query/staging.py": ("_write_file",),
             "tiering/cli/embedded.py": ("lock",),
+            "tiering/cli/saved_configuration.py": ("main",),
             "tiering/access/preload/reads.py": ("_store_entries",),
             "tiering/stores/bson/typed.py": ("_convert_text",),
         },

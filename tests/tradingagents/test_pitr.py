@@ -171,3 +171,11 @@ def test_writes_without_the_replica_set_are_not_missing_from_a_later_pitr(own, s
 
     assert "without its replica set" in str(messages)
     assert own.world.server.tradingagentscn.users.distinct("_id") == [1, 2]
+
+
+def test_a_drill_that_restores_no_document_fails(own):
+    for name in set(own.world.server.list_database_names()) - {"admin", "config", "local", "tiering_recovery"}:
+        own.world.server.drop_database(name)
+    own.site.ok(*BACKUP, "--no-prove")
+
+    assert "has no document" in str(drill(own, "4h")[0]["defects"])
