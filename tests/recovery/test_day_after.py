@@ -15,13 +15,14 @@ from tests.support.setups.archived import ARCHIVERS, archived
 from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until
 from tiering import errors
+from tiering.backup.api import check_archives
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.postgres.backups import PostgresBackups
 from tiering.model.recovery import Incident, Pick, RecoveryPoint
 from tiering.recovery.api import build_drill_kit
 from tiering.recovery.drill import RecoveryDrill, run_stages
-from tiering.settings import load_recovery_settings
+from tiering.settings import load_recovery_settings, load_settings
 
 pytestmark = pytest.mark.slow
 
@@ -31,9 +32,14 @@ PROTECTION = """
 backup_strategy:
   postgresql: {full: every 6h, log: continuous, retention: 30d}
   mongodb: {full: every 6h, log: continuous, retention: 30d}
+  redis: {full: every 1h, retention: 30d}
+  lake: {full: every 1h, retention: 30d}
+  configuration: {full: every 1h, retention: 30d}
 disaster_recovery:
+  probe: 10min
   tiers:
     1: {components: [postgresql_primary, mongodb], rto: 4h, rpo: 4h}
+    2: {components: [redis, archival_data, batch_jobs], rto: 4h, rpo: 4h}
 """
 
 
@@ -141,18 +147,23 @@ def test_an_empty_mongodb_at_the_owners_address_is_not_archived():
         assert MongoBackups(catalogue_of(site)).timelines().current.parent
 
 
-def live_a_day(site, number):
-    """Back up, write and move. Return a time after that, which is followed by several heartbeats."""
+def live_a_day(site, number, snapshots=()):
+    """Back up, write and move. Return a time after that, which is followed by heartbeats and `snapshots`."""
     now = datetime.now(UTC)
     with site.streaming(), site.streaming("mongodb"):
         site.ok("heartbeat", "--seconds", 1)
         for store in DATABASES:
             site.ok("backup", store, "--no-prove")
-        site.add_articles(now - timedelta(days=20 - number), 2)
+        site.add_articles(now - timedelta(days=400 - number), 2)
         site.add_articles(now, 1, first=number)
-        site.move("news", "hot-to-warm", at=now)
+        site.move("news", "hot-to-warm", "warm-to-cold", at=now)
         target = site.insert(number)
         site.ok("heartbeat", "--seconds", 5)
+        for store in snapshots:
+            site.ok("backup", store, "--no-prove")
+        with site.entered():
+            assert check_archives(load_settings(), open_catalogue(), now, timedelta(minutes=2)) == []
+        site.ok("heartbeat", "--seconds", 1)
     return target
 
 
@@ -173,9 +184,9 @@ def find_defects(site, incident, *times):
 
 
 def test_drills_backups_and_moves_work_after_one_recovery_and_after_two():
-    with open_site("news", "mongo") as site:
+    with open_site("news", "mongo", "redis") as site:
         site.ok("install")
-        first_target = live_a_day(site, 1)
+        first_target = live_a_day(site, 1, snapshots=("redis", "lake", "configuration"))
 
         assert site.recover(first_target).code == 0
         second_target = live_a_day(site, 2)
@@ -187,6 +198,7 @@ def test_drills_backups_and_moves_work_after_one_recovery_and_after_two():
         live_a_day(site, 3)
 
         site.ok("drill", "--tier", 1, "--seed", 1)
+        site.ok("drill", "--tier", 2, "--seed", 1)
         assert find_defects(site, Incident.DATA_CORRUPTION) == ()
         site.ok("verify", "--prove")
         site.ok("backups", "retention", "--apply")
