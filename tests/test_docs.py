@@ -44,6 +44,19 @@ def test_each_answer_in_contributing_names_one_package_and_a_file_in_it():
     assert not [answer[0] for answer in answers if not (ROOT / answer[1] / answer[2]).is_file()]
 
 
+def commands_in(*pages):
+    text = "".join((ROOT / page).read_text(encoding="utf-8") for page in pages)
+    blocks = "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
+    return [line.partition(" #")[0].strip() for line in blocks.splitlines()]
+
+
+def test_the_platforms_first_page_has_the_commands_of_its_guides_also_in_chinese():
+    commands = commands_in("docs/tradingagents/start.md")
+    assert commands_in("README.zh-CN.md") == commands
+    in_guides = commands_in("docs/tradingagents/compose.md", "docs/tradingagents/adopting.md")
+    assert set(commands) - set(in_guides) == {"pip install '.[embedded]'"}
+
+
 def headings(page):
     text = re.sub("```.*?```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
     return re.findall("^#+ (.+)", text, re.MULTILINE)
