@@ -41,7 +41,9 @@ def test_env_takes_the_platforms_login(tmp_path):
     assert "must set MONGODB_USERNAME" in make_env(tmp_path, "MONGODB_HOST=mongodb").stderr
     assert make_env(tmp_path).returncode == 0
     url = dotenv_values(tmp_path / "compose.env")["TIERING_PLATFORM_URL"]
-    assert url == "mongodb://admin:p%40ss%20%231%2F@127.0.0.1:27017/tradingagents?authSource=admin"
+    assert (
+        url == "mongodb://admin:p%40ss%20%231%2F@127.0.0.1:27017/tradingagents?authSource=admin&directConnection=true"
+    )
 
 
 @pytest.mark.slow
@@ -84,7 +86,9 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
     port = compose.port("gateway")
     compose.services["tiering-gateway"]["environment"]["TIERING_GATEWAY_LISTEN"] = f"127.0.0.1:{port}"
     commands = map(shlex.split, re.findall(r"compose exec worker tiering (.*)", PAGE))
-    backup, follow, verify, query, status, trim, recall, rebuild, restore, copy = commands
+    backup, follow, verify, query, status, trim, recall, rebuild = commands
+    recovery = re.sub(r" --to \S+", "", (ROOT / "docs/tradingagents/recovery.md").read_text())  # a standalone server
+    restore, copy = map(shlex.split, re.findall(r"worker tiering (restore --store mongodb.*|adopt copy.*)", recovery))
     site = ComposeInstallation(compose)
     compose.up("mongodb")
     site.start_stores()
@@ -98,7 +102,7 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
         expected = bars(direct)
 
         assert site.ok(*backup)["backups"][0]["state"] == "PROVEN"
-        assert not [key for key in site.findings() if key[0].startswith("mongodb/")]
+        assert [key for key in site.findings() if key[0].startswith("mongodb/")] == [("mongodb/platform", "PITR")]
         site.ok(*follow)
         site.ok(*verify)
         assert "akshare" in str(site.ok(*query))

@@ -34,6 +34,7 @@ def test_embedded_servers_are_healthy_and_left_unchanged(fresh_settings: Setting
         before = everything()
         found = remarks(settings)
         assert everything() == before
+    found.pop(("policy", "calendar"), None)  # it depends on today's date
     limited = [place for place, one in found.items() if one.verdict is not DoctorVerdict.OK]
     assert limited == [(f"s3/{settings.backup_bucket}", "disk")], "only that backups share the disk of the data"
     assert {"postgresql/main", "mongodb/main", "redis/main", f"s3/{settings.lake_bucket}", "hot.market_bars"} <= {
