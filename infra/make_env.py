@@ -61,6 +61,8 @@ def make_lines(places: dict[str, str]) -> dict[str, str]:
         "PREFECT_SERVER_DATABASE_CONNECTION_URL": f"{database}/prefect".replace("://", "+asyncpg://", 1),
         "PREFECT_API_URL": f"http://{places['prefect']}/api",
         **({"PREFECT_UI_URL": f"http://{COMPOSE['prefect']}"} if places is KUBERNETES else {}),  # for links
+        "PREFECT_PLUGINS_ENABLED": "true",
+        "PREFECT_PLUGINS_ALLOW": "tiering",
         "TIERING_MONITOR_LOGIN": f"tiering:{prefect}",
         **({"TIERING_MONITOR_URL": f"http://{places['monitor']}"} if "monitor" in places else {}),
         "TIERING_MONITOR_EXTERNAL_URL": f"http://{COMPOSE['monitor']}",  # in Kubernetes, through `kubectl port-forward`

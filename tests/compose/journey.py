@@ -199,6 +199,7 @@ def lose_volume(host: Host, service: str, store: str) -> list[str]:
         host.engine.docker("rm", "--force", container)
     host.engine.docker("volume", "rm", f"tiering_{service}")
     host.attempt(UP)
+    host.run("compose logs --tail 20 install services")
     return [command.replace("postgresql", store) for command in read_commands(RUNBOOK, "A lost volume")]
 
 
