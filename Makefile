@@ -261,7 +261,7 @@ installed: $(TEST_STAMP) ## install both wheels and a Git URL, and follow the ma
 ON_ENGINE = $(PY) -m tests.compose $(if $(PULL),--pull) $(if $(KEEP),--keep) $(PY) -m pytest -q -s -x --tb=short -k "$$T"
 
 compose: $(TEST_STAMP) ## install, move, back up, lose and recover on Docker Engine; needs root (PULL=1, KEEP=1, T=step)
-	@exec $(ON_ENGINE) tests/compose/journey.py
+	@exec $(ON_ENGINE) tests/compose/journey.py tests/compose/beside_platform.py
 
 image: $(TEST_STAMP) ## run the same image with external stores, and kill its worker's processes; needs root (PULL=1)
 	@$(VENV)/bin/tiering servers install >/dev/null

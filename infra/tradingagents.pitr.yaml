@@ -18,5 +18,5 @@ services:
           --eval 'rs.initiate({_id: "rs0", members: [{_id: 0, host: "mongodb:27017"}]})'
         exit 1
       interval: 10s
-      timeout: 30s
+      timeout: 2m
       retries: 30

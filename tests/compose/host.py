@@ -7,6 +7,8 @@ import re
 import shutil
 import subprocess
 import time
+from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 
 from dotenv import dotenv_values
@@ -16,6 +18,7 @@ from tests.infra.compose import ROOT
 
 GUIDE = "docs/guides/deployment.md"
 BUILD_HOST = "build"
+WAIT_SECONDS_MAX = 1200
 COMMAND_SECONDS_MAX = 3600
 """Containers are not our descendants, so `tests.support.wait` would not see their progress."""
 
@@ -33,10 +36,24 @@ def read_commands(page: str, heading: str) -> list[str]:
 MAKE_ENV, ALIAS, BUILD, UP, *FIRST_MOVE = read_commands(GUIDE, "Compose")
 
 
+def with_target(command: str, target: datetime) -> str:
+    """Replace the times in a command of the manual."""
+    return re.sub(r"\d{4}-\d\d-\d\d([T ])[\d:]{8}Z", rf"{target:%F}\g<1>{target:%T}Z", command)
+
+
+def poll(test: Callable[[], object], what: str, pause_seconds: float = 5) -> None:
+    """Wait for the containers. They are never idle, so only a time limit can end a wait that is in vain."""
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    while not test():
+        assert time.monotonic() < deadline, f"still waiting for {what}"
+        time.sleep(pause_seconds)
+
+
 class Host:
     """A checkout beside the engine's data."""
 
-    def __init__(self, engine: Engine, name: str) -> None:
+    def __init__(self, engine: Engine, name: str, alias: str = ALIAS) -> None:
+        self._alias = alias
         self.engine = engine
         self.checkout = engine.directory / "work" / name
 
@@ -58,7 +75,7 @@ class Host:
         """Start a command, or several lines of them, in a new shell."""
         print(f"{time.strftime('%X')} $ {command}", flush=True)
         return subprocess.Popen(
-            ["bash", "-O", "expand_aliases", "-ec", f"{ALIAS}\n{command}"],
+            ["bash", "-O", "expand_aliases", "-ec", f"{self._alias}\n{command}"],
             cwd=self.checkout,
             env=self.engine.environment,
             stdin=subprocess.DEVNULL,

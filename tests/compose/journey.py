@@ -12,7 +12,7 @@ import re
 import shutil
 import time
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,7 +22,7 @@ import numpy as np
 import pytest
 
 from tests.compose.engine import Engine
-from tests.compose.host import FIRST_MOVE, GUIDE, MAKE_ENV, UP, Host, read_commands
+from tests.compose.host import FIRST_MOVE, GUIDE, MAKE_ENV, UP, Host, poll, read_commands, with_target
 from tests.compose.twin import Twin
 from tiering.backup import open_catalogue
 from tiering.config.prefect_api import PrefectServer
@@ -36,7 +36,6 @@ IMAGE_USER = 10001
 STAYS = "u-stays"
 ERASED = "u-erased"
 PAUSED = "expire/market-data"
-WAIT_SECONDS_MAX = 1200
 
 
 @pytest.fixture(scope="module")
@@ -54,21 +53,6 @@ def timings() -> Iterator[list[str]]:
     lines: list[str] = []
     yield lines
     print("", *lines, sep="\n")
-
-
-@pytest.fixture(autouse=True)
-def _save_logs(host: Host, request: pytest.FixtureRequest) -> Iterator[None]:
-    print(f"\n== {request.node.name}")
-    yield
-    host.attempt(f"compose logs --timestamps > {host.engine.directory}/{request.node.name}.log")
-
-
-def poll(test: Callable[[], object], what: str, pause_seconds: float = 5) -> None:
-    """Wait for the containers. They are never idle, so only a time limit can end a wait that is in vain."""
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not test():
-        assert time.monotonic() < deadline, f"still waiting for {what}"
-        time.sleep(pause_seconds)
 
 
 @contextmanager
@@ -173,9 +157,7 @@ def test_pitr(host: Host, twin: Twin, timings: list[str]) -> None:
     twin.forget(ERASED)
     wait_for_archives(host)
 
-    commands = "\n".join(read_commands(RUNBOOK, "Point-in-time recovery"))
-    commands = re.sub(r"\d{4}-\d\d-\d\d([T ])[\d:]{8}Z", rf"{target:%F}\g<1>{target:%T}Z", commands)
-    plan, down, recover, up = commands.splitlines()
+    plan, down, recover, up = (with_target(line, target) for line in read_commands(RUNBOOK, "Point-in-time recovery"))
     planned = host.attempt(plan)
     assert planned.returncode == 1, planned
     assert re.search(r"\d{8}T\d{6}Z-full-", planned.stdout + planned.stderr), "the plan names no backup"
