@@ -33,10 +33,9 @@ def provide_images(engine: Engine, pull: bool) -> str:
             build_stand_ins(engine, images)
     engine.docker("image", "prune", "--force", "--filter=until=168h")  # newer ones are the cache of the build stages
     version = engine.docker("version", "--format={{.Server.Version}}")
-    compose = engine.docker("compose", "version", "--short")
     kind = "the real images" if pull else "STAND-INS for"
     others = ", ".join([PYTHON_IMAGE, *(images[service] for service in STAGES)])
-    return f"Docker Engine {version}, Compose {compose}, {images['worker']}, and {kind} {others}"
+    return f"Docker Engine {version}, {images['worker']}, and {kind} {others}"
 
 
 def main() -> int:
