@@ -43,7 +43,8 @@ MONGO_PORT_BESIDE_PLATFORM = "27019"
 
 CHECKOUT = Path(__file__).absolute().parents[1]
 POLICY = "deployments/policies.yaml"
-BACKUP_LOCATION = ("TIERING_BACKUP_DIR", "TIERING_BACKUP_S3_", "TIERING_BACKUP_BUCKET")
+LOCATION_NAMES = ("TIERING_BACKUP_DIR", "TIERING_BACKUP_S3_URL", "TIERING_BACKUP_BUCKET")
+BACKUP_LOCATION = (*LOCATION_NAMES, "TIERING_BACKUP_S3_")
 
 
 def make_lines(places: dict[str, str]) -> dict[str, str]:
@@ -148,6 +149,8 @@ def recover_lines(new_lines: dict[str, str]) -> dict[str, str]:
     elif "POSTGRES_PASSWORD" not in saved:
         raise SystemExit("the backups are not of containers; see docs/runbooks/lost-machine.md. Nothing was written.")
     lines = {name: value for name, value in saved.items() if not name.startswith(BACKUP_LOCATION)}
+    if all(kit.get(name) == saved.get(name) for name in LOCATION_NAMES):  # the region and the owner still apply
+        lines = dict(saved)
     if not os.path.isdir(lines.get("TIERING_SCRATCH_DIR", "/")):
         print(f"TIERING_SCRATCH_DIR is left out, because this host has no {lines.pop('TIERING_SCRATCH_DIR')}")
     for name, data in files.items():

@@ -18,7 +18,6 @@ def test_settings_from_the_environment_are_saved_encrypted(fresh_settings, tmp_p
     def tiering(*words, **more):
         return run_in_process(settings | others | more, site.directory, *words)
 
-    assert "neither data nor settings are backed up" in tiering("backup", "configuration").stderr
     tiering("backups", "init", TIERING_BACKUP_KEY=key)
     taken = tiering("backup", "configuration", TIERING_BACKUP_KEY=key)
     tiering("restore", "--store", "configuration", "--into", "saved", TIERING_BACKUP_KEY=key)
@@ -28,6 +27,7 @@ def test_settings_from_the_environment_are_saved_encrypted(fresh_settings, tmp_p
         "OWN": "7",
         "POSTGRES_PASSWORD": "of-the-host",
     }
+    assert "neither data nor settings are backed up" in tiering("backup", "configuration").stderr
     assert "not in the backup: TIERING_EVIDENCE_KEY" in taken.stderr
     assert "TIERING_MONITOR_URL, whose value" in taken.stderr
     assert not [

@@ -8,7 +8,9 @@ import pytest
 from tests.support.setups.installation import NOW, Installation
 from tiering import errors
 from tiering.recovery.compose import ComposeRecovery, ComposeRequest
-from tiering.recovery.recover import RecoveryPlan
+from tiering.recovery.recover import RecoveryPlan, RecoveryStep
+
+PHRASE = "overwrite mongodb postgresql with latest"
 
 
 @pytest.fixture
@@ -18,7 +20,7 @@ def site(tmp_path):
         address = f"127.0.0.1:{server.getsockname()[1]}"
         lines = [f"TIERING_{tier}_PG_URL=postgresql://{address}/trading" for tier in ("HOT", "WARM")]
         (tmp_path / ".env").write_text("\n".join([*lines, f"TIERING_S3_URL=http://{address}"]))
-        journal = {"request": {"to": "latest"}, "at": NOW.isoformat(), "pending": ["mongodb/main"]}
+        journal = {"request": {"to": "latest"}, "at": NOW.isoformat(), "pending": ["mongodb/main"], "phrase": PHRASE}
         (tmp_path / "recovery.json").write_text(json.dumps(journal))
         yield Installation(tmp_path)
 
@@ -34,13 +36,22 @@ def test_an_abandoned_recovery_is_still_finished(site):
     assert json.loads((site.directory / "recovery.json").read_text())["pending"] == []
 
 
-def test_only_the_same_request_continues_without_approval(site):
+def test_an_earlier_approval_counts_only_for_its_request_phrase_and_stores(site):
+    def plan(store):
+        return RecoveryPlan(NOW, (RecoveryStep(store, "main", "its server", "data", "a backup"),))
+
     with site.entered():
         recovery = ComposeRecovery(site.directory, "test", print)
 
-    assert recovery.continues(ComposeRequest("latest"))
-    assert not recovery.continues(ComposeRequest(NOW.isoformat()))
-    assert not recovery.continues(ComposeRequest("latest", timeline=2))
+    assert recovery.repeats_approval(ComposeRequest("latest"), plan("mongodb"), PHRASE)
+    assert not recovery.repeats_approval(ComposeRequest("latest"), plan("mongodb"), "")
+    assert not recovery.repeats_approval(ComposeRequest("latest"), plan("redis"), PHRASE)
+    assert not recovery.repeats_approval(ComposeRequest(NOW.isoformat()), plan("mongodb"), PHRASE)
+
+
+def test_another_recovery_must_include_what_is_pending(site):
+    with site.entered(), pytest.raises(errors.BadArgument, match="has not restored mongodb/main"):
+        ComposeRecovery(site.directory, "test", print)._require_pending_included(("postgresql/main",))
 
 
 def test_nothing_is_restored_while_postgresql_listens(site):

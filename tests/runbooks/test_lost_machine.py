@@ -106,7 +106,7 @@ def test_a_killed_rebuild_to_an_earlier_point_continues(machine, lost):
     assert not Stack(stack).pids("prefect")
 
 
-def test_an_empty_stack_that_was_backed_up_after_the_loss_is_not_rebuilt(machine, lost):
+def test_a_new_stack_that_was_backed_up_after_the_loss_is_not_rebuilt(machine, lost):
     shell = shell_with_kit(machine, lost)
     site = Installation(machine / "new")
     empty = Installation(machine / "empty")
@@ -120,6 +120,8 @@ def test_an_empty_stack_that_was_backed_up_after_the_loss_is_not_rebuilt(machine
         assert empty.tiering("backup", "postgresql").code == 1
         empty.ok("take-over", "--confirm", empty.tiering("take-over", "--json").json["phrase"])
         empty.ok("install")
+        empty.add_bars(lost.earlier, 1)  # a server without data would get no backup
+        empty.add_articles(lost.earlier, 100)
         for store in ("configuration", "lake", "mongodb", "redis", "postgresql"):
             empty.ok("backup", store, "--no-prove")
         ((stranger,),) = empty.sql("SELECT system_identifier::text FROM pg_control_system()")

@@ -52,7 +52,7 @@ def recover_compose(
         plan = recovery.plan(request)
         if recovery.continues(request):
             output.note("continuing the interrupted recovery")
-        else:
+        if not (approve and recovery.repeats_approval(request, plan, confirm)):
             output.note(plan.markdown)
             require_approval(plan, approve, confirm)
         outcome = recovery.restore(request, plan, approve)

@@ -55,11 +55,17 @@ class ComposeRequest:
 
 @dataclass(frozen=True, slots=True)
 class _Journal:
-    """An approved recovery that is not finished. `pending` has the sources that are not restored yet."""
+    """An approved recovery that is not finished.
+
+    Attributes:
+        pending: the sources that are not restored yet.
+        phrase: what approved its plan; empty if all destinations were empty.
+    """
 
     request: ComposeRequest
     at: datetime
     pending: tuple[str, ...]
+    phrase: str = ""
 
 
 class ComposeRecovery:
@@ -74,8 +80,14 @@ class ComposeRecovery:
         self._journal = TypeAdapter(_Journal).validate_json(self._file.read_bytes()) if self._file.exists() else None
 
     def continues(self, request: ComposeRequest) -> bool:
-        """Return whether a request repeats the unfinished recovery, which needs no second approval."""
+        """Return whether a request repeats the unfinished recovery."""
         return self._journal is not None and self._journal.request == request and bool(self._journal.pending)
+
+    def repeats_approval(self, request: ComposeRequest, plan: RecoveryPlan, confirm: str) -> bool:
+        """Return whether a phrase is that of the interrupted recovery, and names all that its rest would overwrite."""
+        if self._journal is None or not self.continues(request) or confirm != self._journal.phrase:
+            return False
+        return all(step.store in confirm.split() for step in plan.steps if step.occupant)
 
     def plan(self, request: ComposeRequest) -> RecoveryPlan:
         """Plan a recovery, or the rest of an interrupted one. Raises as `recover.plan_recovery`."""
@@ -86,6 +98,7 @@ class ComposeRecovery:
             request = replace(request, to=to) if _POSTGRES in sources else ComposeRequest(to)
         else:
             sources = self._choose_sources(request.stores)
+            self._require_pending_included(sources)
         if _POSTGRES in sources and not self._find_running():
             # A killed container leaves this file, whose process ID means nothing in another container.
             (self._data_dir / "postmaster.pid").unlink(missing_ok=True)
@@ -104,21 +117,23 @@ class ComposeRecovery:
             require_no_archiver(open_catalogue(load_recovery_settings()), lambda _, text: self._report(text))
 
         sources = tuple(f"{step.store}/{step.source}" for step in plan.steps)
-        journal = _Journal(request, plan.at, sources)
+        journal = _Journal(request, plan.at, sources, plan.phrase)
         if self._journal and self.continues(request):
             journal = self._journal
-            approved_by = approved_by or "whoever began it"
         results = []
         with api.open_recovery(self._destinations(sources), plan, approved_by, self._actor) as run:
             self._save(journal)
             for source in run.sources:
                 self._report(f"restoring {source}")
-                results.append(run.restore(source))
+                results.append(run.restore(source, is_started_by_hand=False))
                 if not results[-1].is_good:
                     return RecoveryOutcome(results, notes=(_describe_ways_out(request),))
                 journal = replace(journal, pending=tuple(name for name in journal.pending if name != source))
                 self._save(journal)
-        return RecoveryOutcome(results, notes=(*api.list_later_holds_and_erasures(journal.at), NEXT_STEP))
+        notes = api.list_later_holds_and_erasures(journal.at)
+        if self._settings.platform_url:
+            notes.append("The MongoDB and files of TradingAgents-CN are not included: docs/tradingagents/recovery.md.")
+        return RecoveryOutcome(results, notes=(*notes, NEXT_STEP))
 
     def abandon(self) -> RecoveryOutcome:
         """Accept the stores as an interrupted recovery has left them. They are still reconciled.
@@ -148,6 +163,12 @@ class ComposeRecovery:
         if outcome.loss or outcome.unfinished:
             return replace(outcome, notes=(*outcome.notes, "To start nevertheless, repeat `compose up -d`."))
         return outcome
+
+    def _require_pending_included(self, sources: tuple[str, ...]) -> None:
+        """Refuse to replace an interrupted recovery by one that would leave some of its stores unrestored."""
+        if self._journal and (left_out := sorted(set(self._journal.pending) - set(sources))):
+            cause = f"an interrupted recovery has not restored {', '.join(left_out)}"
+            raise errors.BadArgument("recover", ", ".join(sources), cause, _describe_ways_out(self._journal.request))
 
     def _choose_sources(self, stores: tuple[StoreName, ...]) -> tuple[str, ...]:
         backed_up = api.backed_up_sources(open_catalogue(load_recovery_settings()), self._settings.scratch_dir)

@@ -94,7 +94,7 @@ class RecoveryPlan:
         lines += ["| store | backup | destination | current contents |", "|---|---|---|---|"]
         lines += [
             f"| {step.store}/{step.source} | {step.backup_id} "
-            f"| {markdown(step.place)} | {markdown(step.occupant or 'nothing')} |"
+            f"| {markdown(step.place)} | {markdown(_describe_occupant(step))} |"
             for step in self.steps
         ]
         lines += [line for warning in self.warnings for line in ("", f"Warning: {warning}")]
@@ -103,6 +103,10 @@ class RecoveryPlan:
         else:
             lines += ["", "Every destination is empty, so no phrase is needed."]
         return "\n".join(lines)
+
+
+def _describe_occupant(step: RecoveryStep) -> str:
+    return step.occupant or ("kept; what is missing is restored" if step.place == IN_PLACE else "nothing")
 
 
 def plan_recovery(
@@ -231,7 +235,7 @@ class RecoveryRun:
             if not plan.is_side_copy and any(step.store is StoreName.POSTGRESQL for step in plan.steps):
                 platform.before_postgres_recovery(self._live.settings, self._live.stack, plan.at)
 
-    def restore(self, source: str) -> Recovered:
+    def restore(self, source: str, *, is_started_by_hand: bool = True) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""
         backups, place = self._chosen[source]
         at = self._plan.at
@@ -246,7 +250,7 @@ class RecoveryRun:
                 result = RestoreResult(backups.refill_lost_buckets(self._live.settings, at) or "no bucket is lost")
             else:
                 result = backups.recover(at, place, is_approved=self._is_approved)
-            text = str(result)
+            text = str(result if is_started_by_hand else replace(result, directory_to_start=None))
             if self._live and self._live.stack and backups.store is StoreName.POSTGRESQL:
                 return_to_service.start_postgres(self._live.stack)
                 text = f"{replace(result, directory_to_start=None)}; the embedded server is running on it"
