@@ -14,7 +14,7 @@ import time
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import httpx
@@ -71,14 +71,14 @@ def move(host: Host) -> None:
 
 
 def wait_for_archives(host: Host) -> None:
-    """Wait for several more uploads of WAL and oplog. A loss may cost the last writes, which the twin would miss."""
+    """Wait for two more uploads of WAL and oplog. A loss may cost the last writes, which the twin would miss."""
     catalogue = open_catalogue(RecoverySettings(_env_file=host.env_file))
-    now = datetime.now(UTC)
+    after = datetime.now(UTC) + timedelta(seconds=5)  # a recovery ends at a heartbeat
 
     def count_uploads(store: StoreName) -> int:
-        return sum(log.stored_at > now for log in catalogue.logs(store, "main"))
+        return sum(log.stored_at > after for log in catalogue.logs(store, "main"))
 
-    poll(lambda: min(count_uploads(StoreName.POSTGRESQL), count_uploads(StoreName.MONGODB)) >= 8, "the archivers")
+    poll(lambda: min(count_uploads(StoreName.POSTGRESQL), count_uploads(StoreName.MONGODB)) >= 2, "the archivers")
 
 
 def check_recovery(host: Host, twin: Twin, timings: list[str], incident: str, began_at: float) -> None:

@@ -72,7 +72,7 @@ def running(place: Path) -> Iterator[RunningContainers]:
     host.engine.clear()
     host.clone()
     host.run(MAKE_ENV)
-    own_stores = re.search(r"`(compose run .+) && (compose up .+)`", PAGE)
+    own_stores = re.search(r"`(compose run .+ install) && (compose up -d --no-deps .+)`", PAGE)
     assert own_stores
     with Stack(place) as stack, serve(stack) as server:
         monitor = f"127.0.0.1:{choose_port(set())}"
