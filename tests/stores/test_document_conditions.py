@@ -14,7 +14,7 @@ from tiering.lifecycle.stores import untier_journal
 from tiering.model.document_time import TimeField
 from tiering.repair.stores.mongo import replace_document
 from tiering.stores.bson.batches import RawBatch, document_ids
-from tiering.stores.bson.edit import _apply_operators, split_fields
+from tiering.stores.bson.edit import apply_update, split_fields
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.move_journal import MoveJournal, forget_entries, id_hash
 from tiering.stores.mongo.remove import ConditionalRemoval
@@ -160,6 +160,8 @@ def test_a_conflict_is_found_again_by_the_next_untier(server, changed_news):
 
 
 def test_a_replayed_path_enters_arrays_and_leaves_other_values():
-    update = split_fields(bson.encode({"$set": {"list.1": 9, "number.inner": 9}}))
-    document = _apply_operators(bson.encode({"list": [1, 2], "number": 5}), update, may_be_newer=True)
-    assert document == bson.encode({"list": [1, 9], "number": 5})
+    paths = {"list.1": 9, "number.inner": 9}
+    for logged in ({"$set": paths}, {"$v": 2, "diff": {"updatedFields": paths}}):
+        update = split_fields(bson.encode(logged))
+        document = apply_update(bson.encode({"list": [1, 2], "number": 5}), update, may_be_newer=True)
+        assert document == bson.encode({"list": [1, 9], "number": 5})
