@@ -162,6 +162,19 @@ def test_of_two_installations_neither_is_guessed(server, platform):
         roles(platform, "mistyped")
 
 
+def test_an_installation_without_users_is_not_merged(server, platform):
+    server.add_trader(NEW)
+    server.add(DERIVED, "analysis_reports")
+    assert roles(platform) == {MAIN: "shared", NEW: "live", DERIVED: "undecided"}
+    assert roles(platform, NEW) == roles(platform) == {MAIN: "shared", NEW: "live", DERIVED: "other"}
+
+
+def test_an_administrators_copy_does_not_become_live(server, platform):
+    server.add_trader(MAIN)
+    server.migrate(MAIN, "tradingagents_bak")
+    assert roles(platform) == roles(platform) == {MAIN: "live", "tradingagents_bak": "undecided"}
+
+
 def test_a_login_that_cannot_list_the_databases_says_so(server, platform):
     server.add_trader(MAIN)
     server.client.admin.command("createUser", "confined", pwd="p", roles=[{"role": "read", "db": MAIN}])

@@ -156,6 +156,11 @@ def base_name(database: str) -> str:
     return re.sub(r"_v\d+(_.*)?$", "", database)
 
 
+def _is_migration_target(database: str) -> bool:
+    """Return whether the platform's own settings give this name, unlike that of a copy such as `tradingagents_bak`."""
+    return database == f"{MAIN_DATABASE}cn" or database != base_name(database)
+
+
 def recognize_databases(collections: Mapping[str, Collection[str] | None], named: Collection[str]) -> list[str]:
     """List the databases that look like the platform's, given their collections, or None if those cannot be read."""
     certain = {name for name, listed in collections.items() if len(_DISTINCTIVE.intersection(listed or ())) >= 2}
@@ -204,6 +209,7 @@ def assign_roles(
 def _first_live(candidates: Sequence[DatabaseFacts], kept: Collection[str]) -> str:
     """Choose the database that continues all others. In doubt, stay with one that the URL names or named."""
     ordered = sorted(candidates, key=lambda database: (database.name == MAIN_DATABASE, database.name not in kept))
+    ordered.sort(key=lambda database: database.name not in kept and not _is_migration_target(database.name))
     for database in ordered:
         if all(map(database.continues, candidates)):
             return database.name
@@ -217,7 +223,8 @@ def _next_live(live: DatabaseFacts, candidates: Sequence[DatabaseFacts], previou
         # A deletion in the live database can make a former one look newer.
         is_stale = previous.roles.get(database.name) is DatabaseRole.FORMER and not _has_inserts(database, previous)
         # Just after a migration both are equal, and its usual source is the main database.
-        is_ahead = database.newest_id > live.newest_id or live.name == MAIN_DATABASE
+        is_migrated = live.name == MAIN_DATABASE and _is_migration_target(database.name)
+        is_ahead = database.newest_id > live.newest_id or is_migrated
         if database.name != live.name and database.continues(live) and is_ahead and not is_stale:
             successors.append(database.name)
     return successors[0] if len(successors) == 1 and not previous.is_chosen else live.name
@@ -234,7 +241,9 @@ def _role_of(database: DatabaseFacts, live: DatabaseFacts, previous: DatabaseRol
     if before is DatabaseRole.FORMER:
         return DatabaseRole.UNDECIDED if _has_inserts(database, previous) else before
     if database.is_readable and not database.users:
-        return DatabaseRole.SHARED
+        # A name with a version belongs to one installation, which may not have its first user yet.
+        is_another = bool(live.name) and not is_kept and database.name != base_name(database.name)
+        return DatabaseRole.UNDECIDED if is_another else DatabaseRole.SHARED
     return DatabaseRole.FORMER if is_kept and live.continues(database) else DatabaseRole.UNDECIDED
 
 
