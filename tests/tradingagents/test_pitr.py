@@ -1,5 +1,6 @@
 """PITR and drills of the platform's own MongoDB. The tests follow one installation, from a standalone server on."""
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from tests.tradingagents.gateway.bars import ALL, OLD
 from tests.tradingagents.gateway.incidents import recoverable_site
 from tests.tradingagents.gateway.shapes import fill
 from tiering.backup import api, open_catalogue
+from tiering.backup.mongo.restore import OplogTarget, plan_restore
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.recovery import Incident
 from tiering.settings import load_settings
@@ -159,7 +161,11 @@ def test_the_rpo_ends_where_the_archiver_stopped(own):
 
 
 def test_writes_without_the_replica_set_are_not_missing_from_a_later_pitr(own, server):
+    earlier = read_window(own).ends - timedelta(milliseconds=1)
     server.restart(has_oplog=False)
+    own.site.ok(*BACKUP, "--no-prove")
+    plan = plan_restore(open_catalogue(read_settings(own)), OplogTarget(time=earlier), PLATFORM)
+    assert plan.until_at <= earlier, "the time of the replica set stays restorable"
     with server.connect() as client:
         client.tradingagentscn.users.insert_one({"_id": 2})
     server.restart(has_oplog=True)
@@ -173,9 +179,30 @@ def test_writes_without_the_replica_set_are_not_missing_from_a_later_pitr(own, s
     assert own.world.server.tradingagentscn.users.distinct("_id") == [1, 2]
 
 
+def test_latest_follows_a_restore_to_a_backup_from_before_the_replica_set(own):
+    oldest = open_catalogue(read_settings(own)).backups(StoreName.MONGODB, PLATFORM)[0]
+    own.site.ok(*RESTORE, "--backup", oldest.backup_id)
+    own.world.server.tradingagentscn.users.insert_one({"_id": 3})
+    own.site.ok(*BACKUP, "--no-prove")
+
+    own.site.ok(*RESTORE)
+
+    assert own.world.server.tradingagentscn.users.distinct("_id") == [3]
+
+
 def test_a_drill_that_restores_no_document_fails(own):
     for name in set(own.world.server.list_database_names()) - {"admin", "config", "local", "tiering_recovery"}:
         own.world.server.drop_database(name)
     own.site.ok(*BACKUP, "--no-prove")
 
     assert "has no document" in str(drill(own, "4h")[0]["defects"])
+
+
+def test_the_backup_of_an_emptied_standalone_server_is_not_restored_as_the_latest(own, server):
+    server.restart(has_oplog=False)
+    own.site.ok(*BACKUP, "--no-prove")
+
+    refused = own.site.tiering(*RESTORE)
+
+    own.site.ok(*RESTORE, "--backup", re.search(r"with the data is ([\w-]+)", refused.err)[1])
+    assert own.world.server.tradingagentscn.users.distinct("_id") == [3]

@@ -315,7 +315,8 @@ def verify_objects(
 def side_copy_error(store: StoreName, source: str) -> PermanentError:
     """Build the error for a backup or a stream of a server that `tiering restore` made."""
     cause = "the server is a side copy made by `tiering restore`, and its data must not pass for the primary's"
-    hint = f"Check the server's URL. If it has replaced the primary, run `tiering backup {store} --primary`."
+    command = f"tiering backup {store} --primary --source {source}"
+    hint = f"Check the server's URL. If it has replaced the primary, run `{command}`."
     return PermanentError("archive", f"{store}/{source}", cause, hint)
 
 

@@ -50,7 +50,7 @@ def empty_server_error(store: StoreName, source: str) -> PermanentError:
     cause = "the server is a new one that started without the data of the backups, so it is not archived"
     hint = (
         f"If the data was lost, recover it: see {RESTORE_RUNBOOK}. "
-        f"Only if this server now has all the data that you need, run `tiering backup {store} --primary`."
+        f"Only if this server now has all your data, run `tiering backup {store} --primary --source {source}`."
     )
     return PermanentError("archive", f"{store}/{source}", cause, hint)
 

@@ -129,7 +129,8 @@ class BackupSteps:
         if left_out and isinstance(left_out, list):
             caveats.append(f"not in the backup: {'; '.join(left_out)}.")
         if is_of_another_cluster(self.catalogue, backup):
-            remedy = f"If it has replaced the primary, run `tiering backup {backup.store} --primary`."
+            command = f"tiering backup {backup.store} --primary --source {backup.source}"
+            remedy = f"If it has replaced the primary, run `{command}`."
             caveats.append(f"the earlier backups are of another cluster than this server. {remedy}")
         for loss in list_open_losses(self.catalogue.vault, backup.store, backup.source):
             command = f"tiering backups accept-loss {backup.store}"

@@ -21,7 +21,7 @@ from tiering.backup.interface import LATEST
 from tiering.backup.mongo import replacement
 from tiering.backup.mongo.ranges import find_successor, range_contains, read_range
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import AWAITS_RESTORE, collections_of, time_series_of
+from tiering.backup.mongo.take import AWAITS_RESTORE, collections_of, find_lost_predecessor, time_series_of
 from tiering.backup.mongo.timelines import consistent_at, read_timelines
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.stores.mongo import layout
@@ -249,6 +249,11 @@ def plan_restore(
     """
     backup = _choose_backup(catalogue, target, source, backup_id, timeline)
     if is_standalone(backup):
+        # A standalone server has no identity, so it is backed up even after its volume was lost.
+        if target == OplogTarget() and not backup_id and (complete := find_lost_predecessor(catalogue, backup)):
+            cause = f"the newest backup, {backup.backup_id}, is of a new and nearly empty server"
+            hint = f"Choose with --backup. The last one with the data is {complete.backup_id}."
+            raise _unreachable_error(target, source, cause, hint)
         if target not in (
             OplogTarget(),
             OplogTarget(OplogPosition.parse(backup.ends)),

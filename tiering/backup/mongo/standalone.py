@@ -23,6 +23,7 @@ from tiering.backup.mongo.take import (
     restoring_error,
     unpublished_error,
 )
+from tiering.backup.plan.clusters import STANDALONE
 from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.source_reading import read_collections
@@ -35,7 +36,6 @@ from tiering.stores.mongo.server.connection import CollectionShape, MongoServer,
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
 from tiering.stores.mongo.server.position import OplogPosition
 
-TIMELINE = "standalone"
 CONSISTENCY = (
     "no oplog was used, so there is no PITR. The backup has every write from before it began, and each document is "
     "whole; of the writes during the backup it may have only some"
@@ -47,7 +47,7 @@ _APPLICATION_ORDER = (True, False, False)
 
 def is_standalone(backup: Backup) -> bool:
     """Return whether a backup was taken without an oplog."""
-    return backup.incarnation == TIMELINE
+    return backup.incarnation == STANDALONE
 
 
 def lacks_oplog(server: MongoServer) -> bool:
@@ -96,7 +96,7 @@ def take_backup(
             source=source,
             kind=BackupKind.FULL,
             parent_id=None,
-            incarnation=TIMELINE,
+            incarnation=STANDALONE,
             began_at=now,
             ended_at=max(ended_at, now),
             begins=begins,

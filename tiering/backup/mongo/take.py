@@ -188,6 +188,21 @@ def is_awaiting_restore(catalogue: Catalogue, server: MongoServer, source: str) 
     return _count_content(present) <= EMPTY_SHARE * _count_content(saved)
 
 
+def find_lost_predecessor(catalogue: Catalogue, backup: Backup) -> Backup | None:
+    """Return the last backup with the data, if this one is of a new, nearly empty server."""
+
+    def count(counted: Backup) -> int:
+        return _count_content({dump.namespace: dump.count for dump in collections_of(counted)})
+
+    def read_uuids(listed: Backup) -> set[str]:
+        return {shape.uuid for shape in layout.shapes_from_json(catalogue.vault.fetch(listed.objects[0])) if shape.uuid}
+
+    for earlier in reversed(catalogue.backups(StoreName.MONGODB, backup.source)):
+        if earlier.began_at < backup.began_at and count(backup) < EMPTY_SHARE * count(earlier):
+            return earlier if read_uuids(backup).isdisjoint(read_uuids(earlier)) else None
+    return None
+
+
 def _count_content(counts: dict[str, int]) -> int:
     return sum(count for namespace, count in counts.items() if is_content_collection(split_namespace(namespace)[1]))
 

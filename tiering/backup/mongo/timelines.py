@@ -9,7 +9,7 @@ from typing import cast
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.ranges import read_newest_range
-from tiering.backup.plan.clusters import clusters_by_incarnation
+from tiering.backup.plan.clusters import STANDALONE, clusters_by_incarnation
 from tiering.backup.plan.timelines import Timeline, Timelines
 from tiering.backup.primary import find_primary
 from tiering.errors import CorruptCopy, KeyMissing
@@ -24,8 +24,13 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
     logs = defaultdict[str, list[LogRange]](list)
     # The placeholder for a corrupt record has no facts.
     entries = [entry for entry in catalogue.readable_entries(StoreName.MONGODB, source) if entry.backup.facts]
+    previous = ""
     for entry in entries:
-        backups[entry.backup.incarnation].append(entry.backup)
+        # Only the last series of standalone backups counts, or their timeline would overlap a replica set's between.
+        if entry.backup.incarnation == STANDALONE and previous != STANDALONE:
+            backups[STANDALONE] = []
+        previous = entry.backup.incarnation
+        backups[previous].append(entry.backup)
     for span in catalogue.logs(StoreName.MONGODB, source):
         logs[span.incarnation].append(span)
     forks = {name: cast(Mapping[str, str], group[0].facts.get("fork") or {}) for name, group in backups.items()}

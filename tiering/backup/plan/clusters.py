@@ -18,6 +18,9 @@ from tiering.backup.plan.timelines import SETTLED_AFTER, format_target_time
 from tiering.errors import NotFound
 from tiering.model.backup import Backup, StoreName
 
+STANDALONE = "standalone"
+"""The timeline of MongoDB backups that were taken without an oplog."""
+
 
 def clusters_by_incarnation(backups: Sequence[Backup]) -> dict[str, str]:
     """Map each incarnation to its cluster, in the order of their first backups.
@@ -31,7 +34,11 @@ def clusters_by_incarnation(backups: Sequence[Backup]) -> dict[str, str]:
             clusters[backup.incarnation] = backup.incarnation
         elif backup.store is StoreName.MONGODB and "fork" in backup.facts:
             parent = cast(Mapping[str, str], backup.facts["fork"]).get("parent", backup.incarnation)
-            clusters[backup.incarnation] = clusters.setdefault(parent, parent)
+            if parent == STANDALONE and clusters:
+                # A replica set that is restored to a backup from before its conversion is not another cluster.
+                clusters.setdefault(backup.incarnation, next(reversed(clusters.values())))
+            else:
+                clusters[backup.incarnation] = clusters.setdefault(parent, parent)
     return clusters
 
 

@@ -130,7 +130,8 @@ class Timelines:
                 cause = f"timeline {self.unconfirmed.name} is of another replica set than the earlier backups: {self}"
                 hint = (
                     "Name a time, or the timeline with `tiering restore --timeline` (docs/runbooks/restore.md). "
-                    "Only if that server has the primary's data, run `tiering backup mongodb --primary`."
+                    "Only if that server has the primary's data, "
+                    f"run `tiering backup mongodb --primary --source {self.subject.partition('/')[2]}`."
                 )
                 raise NotFound("restore", f"{self.subject} to latest", cause, hint)
             if self.current is None:
