@@ -157,13 +157,14 @@ class LogArchive:
         else:
             self.ranges = list(self._list_segment(self.begins))
         self.spans = wal.merge_spans(self.ranges)
-        self._by_segment: dict[tuple[int, int], list[LogRange]] = {}
+        by_segment: dict[tuple[int, int], list[LogRange]] = {}
         # The inputs of a merge are skipped: the merged object has their bytes, and they may be deleted at any time.
         obsolete = {span.stored.name for span in wal.superseded_ranges(self.ranges)}
         for span in self.ranges:
             if span.stored.name not in obsolete:
                 key = (span.timeline, lsn_number(span.begins) // self.segment_bytes)
-                self._by_segment.setdefault(key, []).append(span)
+                by_segment.setdefault(key, []).append(span)
+        self._by_segment = by_segment  # assigned last, so that a concurrent reader never sees a partial index
 
     def _list_segment(self, begins: int) -> Iterator[LogRange]:
         for span in self.catalogue.iter_logs(STORE, self.source, self.incarnation, (self.timeline, lsn_text(begins))):
