@@ -318,7 +318,7 @@ services:
     entrypoint: >-
       setpriv --reuid=10001 --regid=10001 --clear-groups --securebits=+no_setuid_fixup
       --inh-caps=+chown,+dac_override,+fowner --ambient-caps=+chown,+dac_override,+fowner
-      tiering recover-compose
+      tiering compose
     command: [--help]
     depends_on: &other-stores
       redis-cluster: {condition: service_completed_successfully}
@@ -328,7 +328,7 @@ services:
 
   finish-recovery: # after `recover`, reconciles the stores and takes new backups; otherwise exits at once
     <<: *app
-    command: [sh, -c, "test ! -e /var/tmp/recovery.json || exec tiering recover-compose --finish"]
+    command: [sh, -c, "test ! -e /var/tmp/recovery.json || exec tiering compose --finish"]
     depends_on:
       <<: *other-stores
       postgres: {condition: service_healthy}

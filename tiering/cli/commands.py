@@ -90,7 +90,7 @@ SECTIONS = {
     "Recover from disasters": {
         "drill": "recovery:drill",
         "recover": "recovery:recover",
-        "recover-compose": "compose:recover_compose",
+        "compose": "compose:recover_compose",
         "reconcile": "reconcile:reconcile",
         "take-over": "take_over:take_over",
         "rebuild": "rebuild:rebuild",

@@ -34,8 +34,8 @@ def recover_compose(
     overwrites data only with --approve and --confirm. If it is interrupted, repeat it. See docs/runbooks/compose.md.
 
     Examples:
-        tiering recover-compose --to 2026-11-22T09:41Z
-        tiering recover-compose --to latest --store mongodb
+        tiering compose --to 2026-11-22T09:41Z
+        tiering compose --to latest --store mongodb
     """
     from tiering.erasure.api import reapply_erasures
     from tiering.recovery import ComposeRecovery, ComposeRequest
