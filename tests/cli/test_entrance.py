@@ -54,7 +54,7 @@ def test_every_command_takes_its_subject_in_both_forms(path, subject, option):
             others += parameter.opts[:1] if parameter.param_type_name == "option" else []
             others.append(VALUES.get(parameter.name, __file__))
     parsed = parse(path, *others, option, "redis")
-    assert parsed[subject.name] == "redis"
+    assert parsed[subject.name] == (["redis"] if subject.multiple else "redis")
     assert parse(path, f"{option}=redis", *others) == parsed
     if subject.param_type_name == "argument":
         assert parse(path, "redis", *others) == parsed
