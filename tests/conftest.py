@@ -107,6 +107,22 @@ def stack(stack_directory: Path) -> Iterator[Stack]:
 
 
 @pytest.fixture(scope="session")
+def native_timescale(stack: Stack) -> None:
+    """Skip unless the stack preloads TimescaleDB. Its Apache edition has no columnstore or continuous aggregates."""
+    with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+        cursor.execute("SHOW shared_preload_libraries")
+        if "timescaledb" not in cursor.fetchall()[0][0]:
+            pytest.skip("the PostgreSQL server here has no TimescaleDB")
+        # Only a session that has loaded the extension knows the edition.
+        cursor.execute("BEGIN; CREATE EXTENSION IF NOT EXISTS timescaledb")
+        cursor.execute("SHOW timescaledb.license")
+        [(edition,)] = cursor.fetchall()
+        cursor.execute("ROLLBACK")
+    if edition != "timescale":
+        pytest.skip("the PostgreSQL server here has only the Apache edition of TimescaleDB")
+
+
+@pytest.fixture(scope="session")
 def session_prefect(stack: Stack, pytestconfig: pytest.Config) -> Iterator[Any]:
     """The `OnDemandPrefectServer` of PREFECT_TESTS."""
     from tests.support.servers.prefect_server import OnDemandPrefectServer  # other tests need not import Prefect

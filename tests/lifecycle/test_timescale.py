@@ -12,7 +12,6 @@ import pytest
 
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
-from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import run_fsck
@@ -28,10 +27,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["one database", "two databases"])
-def world(request: pytest.FixtureRequest, stack: Stack) -> Iterator[InstalledTable]:
-    with stack.postgres.connect("postgres") as connection:
-        if not fetch(connection, "SELECT 1 FROM pg_available_extensions WHERE name = 'timescaledb'"):
-            pytest.skip("the PostgreSQL server here has no TimescaleDB")
+def world(request: pytest.FixtureRequest, native_timescale: None) -> Iterator[InstalledTable]:
     name = "fresh_settings" if request.param == "one database" else "fresh_two_database_settings"
     settings = request.getfixturevalue(name)
     warm = Postgres(settings.warm_pg_url, "warm PostgreSQL")

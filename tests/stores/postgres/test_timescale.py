@@ -58,11 +58,9 @@ def url(request: pytest.FixtureRequest) -> Iterator[str]:
     if request.param == "wasm":
         yield request.getfixturevalue("wasm_url")
         return
+    request.getfixturevalue("native_timescale")
     stack: Stack = request.getfixturevalue("stack")
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
-        cursor.execute("SELECT 1 FROM pg_available_extensions WHERE name = 'timescaledb'")
-        if not cursor.fetchall():
-            pytest.skip("the PostgreSQL server here has no TimescaleDB")
         cursor.execute("CREATE DATABASE timescale_units")
     yield stack.postgres.url("timescale_units")
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
