@@ -48,6 +48,12 @@ class StoreThreads:
         self._opening = threading.Lock()
         self._stack = contextlib.ExitStack()
         self._stores: Stores | None = None
+        self._reading_threads: set[int] = set()
+
+    @property
+    def can_read_now(self) -> bool:
+        """Whether `read` is possible, and would not wait for other reads."""
+        return self.can_open_stores and len(self._reading_threads) < READS
 
     @property
     def can_open_stores(self) -> bool:
@@ -62,7 +68,15 @@ class StoreThreads:
 
     async def read(self, action: Callable[[Stores, Wait], Result]) -> Result:
         """Run `action` in a thread. It keeps running if the caller is cancelled."""
-        return await self.convert(lambda wait: action(self._ensure_stores(), wait), self._reads)
+
+        def run(wait: Wait) -> Result:
+            self._reading_threads.add(threading.get_ident())
+            try:
+                return action(self._ensure_stores(), wait)
+            finally:
+                self._reading_threads.discard(threading.get_ident())
+
+        return await self.convert(run, self._reads)
 
     async def convert(self, action: Callable[[Wait], Result], threads: ThreadPoolExecutor | None = None) -> Result:
         """Run `action` in a thread that needs no stores. By default it does not wait for the reads before it."""

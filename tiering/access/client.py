@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from typing_extensions import override
@@ -91,7 +91,7 @@ class Access(ClientParts):
         if asyncio.get_running_loop() is not self._ready_loop:
             await self._enter()
         if load is None:
-            return await self._reading.get(key, lambda: self._sources.load(key), budget)
+            return await self._reading.get(key, lambda: self._sources.load(key, budget), budget)
         return await self._reading.get(key, load, self.budgets.cold if budget is None else budget)
 
     async def look(self, key: Key, load: Load | None = None, *, budget: float | None = None) -> Answer:
@@ -101,14 +101,14 @@ class Access(ClientParts):
             if load is not None:
                 raise errors.PermanentError("read", key.text, "its kind has no source", "Use `put` instead of `load`.")
             return Answer(await self._sessions.get(key, self.budgets.hot if budget is None else budget), "cache")
-        return await self._reading.look(key, load or self._loader(key), self._budget(load, budget))
+        return await self._reading.look(key, load or self._loader(key, budget), self._budget(load, budget))
 
     async def get_many(
         self, wanted: Sequence[Key], load: Callable[[Key], Awaitable[Any]] | None = None, *, budget: float | None = None
     ) -> list[Any]:
         """Return the values of many keys in order. Cache hits take one round trip per server."""
         await self._enter()
-        source = load or self._sources.load
+        source = load or partial(self._sources.load, budget=budget)
         session_keys = [key for key in wanted if key.kind.is_sole]
         cache_keys = [key for key in wanted if not key.kind.is_sole] if session_keys else wanted
         other_values = await self._reading.get_many(
@@ -161,7 +161,7 @@ class Access(ClientParts):
             TimedOut, StoreUnavailable: the cache or the database does not respond.
         """
         await self._enter()
-        await self._reading.preload(key, self._loader(key), self.budgets.hot if budget is None else budget)
+        await self._reading.preload(key, self._loader(key, budget), self.budgets.hot if budget is None else budget)
 
     def lifetime(self, key: Key) -> float:
         """Return the TTL in seconds that this key would get now."""
@@ -170,8 +170,8 @@ class Access(ClientParts):
     def _budget(self, load: object, budget: float | None) -> float | None:
         return self.budgets.cold if budget is None and load is not None else budget
 
-    def _loader(self, key: Key) -> Load:
-        return lambda: self._sources.load(key)
+    def _loader(self, key: Key, budget: float | None) -> Load:
+        return lambda: self._sources.load(key, budget)
 
     async def read_row(self, /, dataset: str, *, budget: float | None = None, **key: Any) -> dict[str, Any] | None:
         """Return a row by primary key, or None. The row is never older than an acknowledged `real_time` write.
@@ -182,7 +182,8 @@ class Access(ClientParts):
         """
         await self._enter()
         definition = self._directory.dataset(dataset)
-        shape = await self._directory.shape(definition, self.budgets.warm)
+        seconds = max(budget or 0.0, self.budgets.warm)
+        shape = await self._directory.shape(definition, seconds)
         if set(key) != set(shape.key):
             raise errors.PermanentError("read", dataset, f"its key is {', '.join(shape.key)}", "Pass every key column.")
 
@@ -195,13 +196,13 @@ class Access(ClientParts):
                     parameters.match_condition(column, [key[column.name]]) for column in shape.column_types(shape.key)
                 )
                 statement = f"SELECT * FROM {hot_table(definition)} WHERE {conditions}"
-                rows = await self.hot.fetch(statement, *parameters.values, seconds=self.budgets.warm, subject=dataset)
+                rows = await self.hot.fetch(statement, *parameters.values, seconds=seconds, subject=dataset)
             if definition.is_tiered and not rows:
                 at = time_axis(definition).position_of(time_value)
                 where = {n: [v] for n, v in key.items()}
                 span = (at, at + timedelta(microseconds=2)) if at else (EARLIEST, LATEST)  # a float is rounded down
                 request = make_range(dataset, *span, where, (), False, 0)
-                rows = await self._reader.read(request, lake="direct")
+                rows = await self._reader.read(request, budget=budget, lake="direct")
             return dict(rows[-1]) if rows else None
 
         if (cache_key := shape.row_keys.exact_key(key)) is None:

@@ -13,7 +13,7 @@ from tiering.access.directory import DatasetDirectory
 from tiering.access.read.documents import DocumentReader
 from tiering.access.read.fields import Document, documents_to_rows
 from tiering.access.read.kinds import ColdRead, RangeSource
-from tiering.access.read.ranges import RangeQuery
+from tiering.access.read.ranges import RangeQuery, ReadRoute
 from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.results import ResultForm, needs_arrow, to_form
 from tiering.access.stores.mongo import AsyncMongoDatabase
@@ -44,7 +44,9 @@ class DocumentRanges(RangeSource):
         self._seconds = seconds
 
     @override
-    async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
+    async def read_warm(
+        self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float, route: ReadRoute
+    ) -> Any:
         return await self._documents.read(dataset, request, seconds, may_be_cold=False)
 
     @override

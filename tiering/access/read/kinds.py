@@ -14,7 +14,7 @@ from tiering.access import extras
 from tiering.access.blocking import StoreThreads, Wait
 from tiering.access.column_types import ColumnType
 from tiering.access.directory import DatasetDirectory, TableShape
-from tiering.access.read.ranges import RangeQuery, kept_changing_error
+from tiering.access.read.ranges import RangeQuery, ReadRoute, kept_changing_error
 from tiering.access.read.results import ResultForm, needs_arrow, to_form
 from tiering.access.read.tables import TableReadPath
 from tiering.access.stores.postgres import AsyncPostgres
@@ -39,7 +39,9 @@ ColdRead = Callable[[RangeQuery], Awaitable["pa.Table"]]
 class RangeSource(Protocol):
     """Reads the ranges of one kind of dataset. A part is what one step of a range contributes to the result."""
 
-    async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
+    async def read_warm(
+        self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float, route: ReadRoute
+    ) -> Any:
         """Read a part from the hot and warm tiers. Raises NotFound if a unit has become cold."""
 
     async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
@@ -73,8 +75,10 @@ class TableRanges(RangeSource):
         self._seconds = seconds
 
     @override
-    async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
-        return await self._tables.read(dataset, request, as_arrow, seconds)
+    async def read_warm(
+        self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float, route: ReadRoute
+    ) -> Any:
+        return await self._tables.read(dataset, request, as_arrow, seconds, route)
 
     @override
     async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:

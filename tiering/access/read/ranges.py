@@ -50,6 +50,16 @@ class RangeQuery:
         return sha256(content).hexdigest()[:32]
 
 
+@dataclass(frozen=True, slots=True)
+class ReadRoute:
+    """What may answer a read of a table's hot and warm rows, besides a statement on the primary."""
+
+    may_use_engine: bool = False
+
+
+PRIMARY = ReadRoute()
+
+
 def make_range(
     dataset: str,
     begin: datetime,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -14,9 +15,9 @@ from tiering.access.metrics import CallCounter
 from tiering.access.read.by_key import Budgets
 from tiering.access.read.cold import ColdReader
 from tiering.access.read.kinds import RangeSource, TableRanges
-from tiering.access.read.ranges import RangePart, RangeQuery, cold_unit_error, split_range
+from tiering.access.read.ranges import RangePart, RangeQuery, ReadRoute, cold_unit_error, split_range
 from tiering.access.read.reconciled import ReconciliationCheck
-from tiering.access.read.tables import OutdatedViewError, TableReadPath, UndecodedRowError
+from tiering.access.read.tables import LargeResultError, OutdatedViewError, TableReadPath, UndecodedRowError
 from tiering.access.read.tickets import TicketedReads
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.fair_timeout import FairTimeout
@@ -75,7 +76,7 @@ class RangeReader:
             InDeepArchive: the answer needs a unit in deep archive.
         """
         dataset = self._directory.readable_dataset(request.dataset)
-        seconds = budget or self._budgets.warm
+        seconds = _choose_timeout(budget, self._budgets.warm, lake)
         await self._reconciled.require_definition(dataset, seconds)
         locations = []
         if dataset.is_tiered:
@@ -111,13 +112,12 @@ class RangeReader:
     ) -> Any:
         """Return the documents of a step, or its rows in their form."""
         request = step.request
-        seconds = budget or self._budgets.warm
+        seconds = _choose_timeout(budget, self._budgets.warm, lake)
         if not step.is_cold:
-            source = self._source_of(dataset)
             try:
                 with self._calls.time_call("warm"):
                     await self._reconciled.require_reconciled(dataset, request.begin, request.end, seconds)
-                    return await source.read_warm(dataset, request, as_arrow, seconds)
+                    return await self._read_warm(dataset, request, as_arrow, budget, lake)
             except errors.NotFound:  # a unit has become cold since the locations were cached
                 if lake == "never" or not dataset.is_tiered:
                     raise
@@ -131,12 +131,30 @@ class RangeReader:
                     self._warned.add(dataset.name)
                     log.warning("columns changed; reads are slower until `tiering install` dataset=%s", dataset.name)
         with self._calls.time_call("cold"):
-            seconds = budget or self._budgets.cold
+            seconds = _choose_timeout(budget, self._budgets.cold, lake)
             if step.is_cold and lake == "ticket":
                 stored = await self.tickets.fetch(request).stored(seconds)
             else:
                 stored = await self._read_directly(request, seconds)
             return await self._cold.decode(stored, as_arrow)
+
+    async def _read_warm(
+        self, dataset: Dataset, request: RangeQuery, as_arrow: bool, budget: float | None, lake: Lake
+    ) -> Any:
+        """Read hot and warm rows. A large Arrow table comes from the query engine, if this client can use it."""
+        source = self._source_of(dataset)
+        seconds = _choose_timeout(budget, self._budgets.warm, lake)
+        route = ReadRoute(may_use_engine=as_arrow and self._threads.can_read_now)
+        with suppress(LargeResultError):
+            return await source.read_warm(dataset, request, as_arrow, seconds, route)
+        seconds = budget or max(seconds, self._budgets.cold)
+        try:
+            return await self._cold.decode(await self._read_directly(request, seconds), as_arrow)
+        except errors.TimedOut:
+            raise
+        except errors.TieringError as exc:  # a role may be allowed to read the views, but not the tables behind them
+            log.info("reading without the query engine dataset=%s cause=%s", dataset.name, exc.cause)
+        return await source.read_warm(dataset, request, as_arrow, seconds, replace(route, may_use_engine=False))
 
     async def _read_directly(self, request: RangeQuery, seconds: float) -> pa.Table:
         try:
@@ -144,3 +162,10 @@ class RangeReader:
                 return await self._cold.read(request)
         except TimeoutError:
             raise errors.TimedOut("read", request.dataset, f"no response within {seconds:g} s", "Retry.") from None
+
+
+def _choose_timeout(budget: float | None, default: float, lake: Lake) -> float:
+    """The load of a cache miss continues after its caller's timeout, so a budget only extends it."""
+    if budget and lake == "direct":
+        return max(budget, default)
+    return budget or default

@@ -69,7 +69,7 @@ class CacheLoaders:
         self._seconds = seconds
         self._absent: dict[str, int] = {}
         self._note_volatility = note_volatility
-        self._loaders: dict[str, Callable[[Key], Awaitable[Any]]] = {
+        self._loaders: dict[str, Callable[[Key, float], Awaitable[Any]]] = {
             "quote": self._load_quote,
             "price": self._load_price,
             "volume": self._load_volume,
@@ -83,7 +83,7 @@ class CacheLoaders:
             "prefs": self._load_prefs,
         }
 
-    async def load(self, key: Key) -> Any:
+    async def load(self, key: Key, budget: float | None = None) -> Any:
         """Load a key's value from the database; None if there is no value or the kind has no source.
 
         Raises:
@@ -91,27 +91,29 @@ class CacheLoaders:
         """
         if not key.kind.source:
             return None
-        return await self._loaders[key.kind.source](key)
+        return await self._loaders[key.kind.source](key, max(budget or 0.0, self._seconds))
 
-    async def _read(self, request: RangeQuery) -> list[Row]:
-        rows: list[Row] = await self._reader.read(request, lake="direct")
+    async def _read(self, request: RangeQuery, seconds: float) -> list[Row]:
+        rows: list[Row] = await self._reader.read(request, budget=seconds, lake="direct")
         return rows
 
-    async def _newest_rows(self, name: str, where: Row, limit: int, needed: int = 1) -> list[Row]:
+    async def _newest_rows(self, name: str, where: Row, limit: int, seconds: float, needed: int = 1) -> list[Row]:
         """Return the newest `limit` rows of the recent days or, if they have none, the newest `needed` of all."""
         dataset = self._directory.dataset(name)
         now = datetime.now(UTC)
         recent = make_range(name, now - RECENT, LATEST, where, (), True, limit)
-        rows: list[Row] = await self._reader.tables.read(dataset, recent, False, self._seconds, is_hot_table=True)
+        rows: list[Row] = await self._reader.tables.read(dataset, recent, False, seconds, is_hot_table=True)
         if not rows:
-            return await self._read(recent) or await self._search_history(replace(recent, begin=EARLIEST, limit=needed))
+            return await self._read(recent, seconds) or await self._search_history(
+                replace(recent, begin=EARLIEST, limit=needed), seconds
+            )
         oldest = rows[-1][dataset.time_column] if len(rows) == limit else recent.begin
         may_have_moved = hot_until(dataset, self._directory.policies.placement, min(oldest, now)) <= now
-        if may_have_moved and await self._directory.locations(name, oldest, LATEST, self._seconds):
-            return await self._read(recent)
+        if may_have_moved and await self._directory.locations(name, oldest, LATEST, seconds):
+            return await self._read(recent, seconds)
         return rows
 
-    async def _search_history(self, request: RangeQuery, *, is_hot_searched: bool = False) -> list[Row]:
+    async def _search_history(self, request: RangeQuery, seconds: float, *, is_hot_searched: bool = False) -> list[Row]:
         """Read a dataset's whole history. A unit that had no matching row is not read again until a unit changes.
 
         With `is_hot_searched`, the caller has found no match in the whole hot tier.
@@ -119,38 +121,38 @@ class CacheLoaders:
         dataset = self._directory.dataset(request.dataset)
         absent_hash = self._absent.pop(request.digest, None)
         is_absent = absent_hash is not None and (
-            is_hot_searched or not await self._reader.tables.may_have_hot_rows(dataset, request, self._seconds)
+            is_hot_searched or not await self._reader.tables.may_have_hot_rows(dataset, request, seconds)
         )
-        units_hash = hash(tuple(await self._directory.locations(dataset.name, EARLIEST, LATEST, self._seconds)))
-        rows = [] if is_absent and absent_hash == units_hash else await self._read(request)
+        units_hash = hash(tuple(await self._directory.locations(dataset.name, EARLIEST, LATEST, seconds)))
+        rows = [] if is_absent and absent_hash == units_hash else await self._read(request, seconds)
         if not rows:
             self._absent[request.digest] = units_hash
             if len(self._absent) > ABSENT_MAX:
                 del self._absent[next(iter(self._absent))]
         return rows
 
-    async def _newest_bars(self, key: Key, needed: int) -> list[Row]:
+    async def _newest_bars(self, key: Key, needed: int, seconds: float) -> list[Row]:
         """Return a symbol's newest bars, and record their volatility for the choice of TTLs."""
-        rows = await self._newest_rows("market_bars", {"symbol": key.part("symbol")}, BARS, needed)
+        rows = await self._newest_rows("market_bars", {"symbol": key.part("symbol")}, BARS, seconds, needed)
         closes = [float(row["close"]) for row in reversed(rows) if row["close"] is not None]
         volatility = realised_volatility(closes, MINUTES_A_YEAR) if rows and rows[0]["timeframe"] == "1m" else None
         if volatility is not None:
             self._note_volatility(key.part("symbol"), volatility)
         return rows
 
-    async def _load_quote(self, key: Key) -> dict[str, Any] | None:
+    async def _load_quote(self, key: Key, seconds: float) -> dict[str, Any] | None:
         where = {name: key.part(name) for name in ("symbol", "market") if key.part(name)}
-        rows = await self._newest_rows("market_bars", where, 1)
+        rows = await self._newest_rows("market_bars", where, 1, seconds)
         return rows[0] if rows else None
 
-    async def _load_price(self, key: Key) -> dict[str, Any] | None:
-        rows = await self._newest_bars(key, 1)
+    async def _load_price(self, key: Key, seconds: float) -> dict[str, Any] | None:
+        rows = await self._newest_bars(key, 1, seconds)
         if not rows:
             return None
         return {"price": rows[0]["close"], "ts": rows[0]["ts"], "market": rows[0]["market"]}
 
-    async def _load_volume(self, key: Key) -> dict[str, Any] | None:
-        rows = await self._newest_bars(key, BARS)
+    async def _load_volume(self, key: Key, seconds: float) -> dict[str, Any] | None:
+        rows = await self._newest_bars(key, BARS, seconds)
         if not rows:
             return None
         earlier_volumes = [int(row["volume"]) for row in rows[1:] if row["volume"] is not None]
@@ -159,71 +161,77 @@ class CacheLoaders:
         ratio = float(volume) / mean if mean and volume is not None else None
         return {"volume": volume, "mean": mean, "ratio": ratio, "ts": rows[0]["ts"]}
 
-    async def _load_ohlcv(self, key: Key) -> dict[str, Any] | None:
+    async def _load_ohlcv(self, key: Key, seconds: float) -> dict[str, Any] | None:
         """Return the bars of one exchange day, from any tier."""
-        rows = await self._symbol_rows("market_bars", *_day_bounds(key), key)
+        rows = await self._symbol_rows("market_bars", *_day_bounds(key), key, seconds)
         return {"columns": list(rows[0]), "rows": [list(row.values()) for row in rows]} if rows else None
 
-    async def _symbol_rows(self, dataset: str, begin: datetime, end: datetime, key: Key, limit: int = 0) -> list[Row]:
-        return await self._read(make_range(dataset, begin, end, {"symbol": key.part("symbol")}, (), False, limit))
+    async def _symbol_rows(
+        self, dataset: str, begin: datetime, end: datetime, key: Key, seconds: float, limit: int = 0
+    ) -> list[Row]:
+        return await self._read(
+            make_range(dataset, begin, end, {"symbol": key.part("symbol")}, (), False, limit), seconds
+        )
 
-    async def _load_indicator(self, key: Key) -> dict[str, Any] | None:
+    async def _load_indicator(self, key: Key, seconds: float) -> dict[str, Any] | None:
         where = {"symbol": key.part("symbol"), "indicator": key.part("indicator")}
-        rows = await self._newest_rows("technical_indicators", where, 1)
+        rows = await self._newest_rows("technical_indicators", where, 1, seconds)
         return {name: rows[0][name] for name in ("ts", "timeframe", "value", "params")} if rows else None
 
-    async def _load_summary(self, key: Key) -> dict[str, Any] | None:
+    async def _load_summary(self, key: Key, seconds: float) -> dict[str, Any] | None:
         where = {"market": key.part("market"), "timeframe": key.part("timeframe")}
         since = datetime.now(UTC) - RECENT
-        units = await self._directory.locations("market_bars", since, LATEST, self._seconds)
+        units = await self._directory.locations("market_bars", since, LATEST, seconds)
         moved_bars: list[Any] = []
         if any(unit.tier is Tier.COLD for unit in units):
-            moved_bars = await self._read(make_range("market_bars", since, units[-1].end, where, _SUMMED, False, 0))
+            moved_bars = await self._read(
+                make_range("market_bars", since, units[-1].end, where, _SUMMED, False, 0), seconds
+            )
         elif units:
             statement = _NEWEST_BARS.format("live.market_bars")
-            moved_bars = await self._warm.fetch(statement, *where.values(), since, units[-1].end, seconds=self._seconds)
+            moved_bars = await self._warm.fetch(statement, *where.values(), since, units[-1].end, seconds=seconds)
         arrays = []
         for name in _SUMMED:
             arrays.append([bar[name] for bar in moved_bars])
-        rows = await self._hot.fetch(_SUMMARY, *where.values(), since, LATEST, *arrays, seconds=self._seconds)
+        rows = await self._hot.fetch(_SUMMARY, *where.values(), since, LATEST, *arrays, seconds=seconds)
         return dict(rows[0]) if rows and rows[0]["symbols"] else None
 
-    async def _load_analysis(self, key: Key) -> dict[str, Any] | None:
+    async def _load_analysis(self, key: Key, seconds: float) -> dict[str, Any] | None:
         name = "analysis_sessions"
         where = {"session_id": key.part("session_id"), "symbol": key.part("symbol")}
         order = [(time_field(self._directory.dataset(name)).name, -1), ("_id", -1)]
         collection = self._directory.dataset(name).hot_collection
-        sessions = await self._documents.find(collection, where, seconds=self._seconds, sort=order, limit=1)
+        sessions = await self._documents.find(collection, where, seconds=seconds, sort=order, limit=1)
         sessions = sessions or await self._search_history(
-            make_range(name, EARLIEST, LATEST, where, (), True, 1), is_hot_searched=True
+            make_range(name, EARLIEST, LATEST, where, (), True, 1), seconds, is_hot_searched=True
         )
         return sessions[0] if sessions else None
 
-    async def _load_sentiment(self, key: Key) -> dict[str, Any] | None:
+    async def _load_sentiment(self, key: Key, seconds: float) -> dict[str, Any] | None:
         span = SPANS.get(key.part("timeframe"))
         if span is None:
             raise errors.PermanentError("read", key.text, "no such timeframe", f"Known: {', '.join(SPANS)}.")
         end = datetime.now(UTC)
-        rows = await self._symbol_rows("social_sentiment", end - span, end, key)
+        rows = await self._symbol_rows("social_sentiment", end - span, end, key, seconds)
         if not rows:
             return None
         weights = [float(row.get("post_count") or 1) for row in rows]
         mean = sum(float(row.get("score") or 0.0) * w for row, w in zip(rows, weights, strict=True)) / sum(weights)
         return {"score": mean, "posts": int(sum(weights)), "until": end}
 
-    async def _load_news(self, key: Key) -> list[dict[str, Any]] | None:
-        return await self._symbol_rows("news", *_day_bounds(key), key, NEWS_MAX) or None
+    async def _load_news(self, key: Key, seconds: float) -> list[dict[str, Any]] | None:
+        return await self._symbol_rows("news", *_day_bounds(key), key, seconds, NEWS_MAX) or None
 
-    async def _load_watchlist(self, key: Key) -> list[Any] | None:
-        settings = await self._load_prefs(key)
+    async def _load_watchlist(self, key: Key, seconds: float) -> list[Any] | None:
+        settings = await self._load_prefs(key, seconds)
         watchlist = settings.get("watchlist") if settings else None
         return list(watchlist) if isinstance(watchlist, list) else None
 
-    async def _load_prefs(self, key: Key) -> dict[str, Any] | None:
+    async def _load_prefs(self, key: Key, seconds: float) -> dict[str, Any] | None:
         self._directory.dataset("user_configurations")  # raises if the policy lacks it
         rows = await self._hot.fetch(
             "SELECT settings FROM hot.user_configurations WHERE user_id = $1", key.part("user_id"),
-            seconds=self._seconds, subject="user_configurations",
+            seconds=seconds, subject="user_configurations",
         )  # fmt: skip
         return dict(rows[0][0]) if rows else None
 

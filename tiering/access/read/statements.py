@@ -57,13 +57,18 @@ class StatementParameters:
 
 
 class SelectBuilder(StatementParameters):
-    """Builds a statement for a range. $1 and $2 are its begin and end."""
+    """Builds a statement for a range. $1 and $2 are its begin and end.
 
-    def __init__(self, dataset: Dataset, shape: TableShape, request: RangeQuery) -> None:
+    With `rows_max`, the server gives up once it has found more rows than that, before it sorts or sends any.
+    """
+
+    def __init__(self, dataset: Dataset, shape: TableShape, request: RangeQuery, rows_max: int = 0) -> None:
         super().__init__([request.begin, request.end])
         self._dataset = dataset
         self._shape = shape
         self._request = request
+        self._rows_max = rows_max
+        self._found_rows = ""
         (time,) = shape.column_types([dataset.time_column])
         self._time = quote_name(time.name)
         if time.own_collation:  # a function's result lacks it, and would put an undated ULID into a second range
@@ -92,10 +97,17 @@ class SelectBuilder(StatementParameters):
         keys = [key.sort_expression(f"t.{quote_name(key.name)}") for key in self._shape.tie_breakers(self._dataset)]
         direction = " DESC" if self._request.newest_first else ""
         order = ", ".join(key + direction for key in (f"t.{self._time}", *keys))
-        select = (
-            f"SELECT {', '.join(select_list)} FROM {relation} t WHERE {self._within} AND {condition} ORDER BY {order}"
-        )
+        source = f"{relation} t WHERE {self._within} AND {condition}"
+        if self._rows_max:
+            self._found_rows = f"SELECT {self._used_columns()} FROM {source} LIMIT {self._rows_max + 1}"
+            source = "found_rows t"
+        select = f"SELECT {', '.join(select_list)} FROM {source} ORDER BY {order}"
         return select + (f" LIMIT {int(limit)}" if limit else "")
+
+    def _used_columns(self) -> str:
+        columns = (*self._shape.column_types(self._request.columns), *self._shape.tie_breakers(self._dataset))
+        names = [self._dataset.time_column, *(column.name for column in columns), *dict(self._request.where)]
+        return ", ".join(map(quote_name, dict.fromkeys(names)))
 
     def is_altered(self) -> str:
         """Return the check that the hot table's columns differ from the shape."""
@@ -122,9 +134,16 @@ class SelectBuilder(StatementParameters):
         """Return a statement, with its parameters, that reads the rows unless a check holds in the same snapshot.
 
         Its result has at least one row, and two more columns in front: whether a check holds, and whether it is a row.
+        The first is NULL if there are more than `rows_max` rows.
         """
+        is_stale = " OR ".join(checks)
+        found_rows = ""
+        if self._found_rows:
+            found_rows = f"found_rows AS MATERIALIZED ({self._found_rows}), "
+            is_small = f"(SELECT count(*) FROM found_rows) <= {self._rows_max}"
+            is_stale = f"CASE WHEN {is_stale} THEN true WHEN {is_small} THEN false END"
         # OFFSET 0 keeps the planner from turning the condition into a join filter, which would read the rows first.
-        statement = f"""WITH stale AS MATERIALIZED (SELECT {" OR ".join(checks)} AS is_stale)
+        statement = f"""WITH {found_rows}stale AS MATERIALIZED (SELECT {is_stale} AS is_stale)
                         SELECT s.is_stale, r.* FROM stale s LEFT JOIN
                         (SELECT true, q.* FROM ({rows}) q WHERE NOT (SELECT is_stale FROM stale) OFFSET 0) r ON true"""
         return statement, *self.values

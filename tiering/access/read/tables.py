@@ -17,7 +17,14 @@ from typing import Any
 from tiering import errors
 from tiering.access.column_types import ColumnType
 from tiering.access.directory import DatasetDirectory, TableShape, hot_table
-from tiering.access.read.ranges import ATTEMPTS_MAX, RangeQuery, cold_unit_error, kept_changing_error
+from tiering.access.read.ranges import (
+    ATTEMPTS_MAX,
+    PRIMARY,
+    RangeQuery,
+    ReadRoute,
+    cold_unit_error,
+    kept_changing_error,
+)
 from tiering.access.read.results import convert_tuples
 from tiering.access.read.statements import SelectBuilder
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
@@ -25,6 +32,9 @@ from tiering.model import Dataset, Tier
 
 VIEW_SECONDS = 60.0
 """How long to fall back to the view after a call of its function has failed."""
+
+ROWS_MAX = 50_000
+"""The query engine builds a larger Arrow table, without a Python object for each value. These take about a second."""
 
 _OUTDATED_VIEW = "42804"
 """The SQLSTATE of `live.refuse_outdated`."""
@@ -40,6 +50,10 @@ class UndecodedRowError(Exception):
     """A row has a value that Python cannot hold. It may not be in the answer, which the query engine finds out."""
 
 
+class LargeResultError(Exception):
+    """The result has more than ROWS_MAX rows, and none was read."""
+
+
 class _StaleError(Exception):
     """The cached columns or unit locations were out of date."""
 
@@ -53,6 +67,7 @@ class _TableRead:
     request: RangeQuery
     as_arrow: bool
     seconds: float
+    route: ReadRoute = PRIMARY
 
     @property
     def columns(self) -> tuple[ColumnType, ...]:
@@ -66,7 +81,20 @@ class _TableRead:
 
     def select(self) -> SelectBuilder:
         """Start a statement."""
-        return SelectBuilder(self.dataset, self.shape, self.request)
+        return SelectBuilder(self.dataset, self.shape, self.request, ROWS_MAX if self._suits_engine() else 0)
+
+    def _suits_engine(self) -> bool:
+        """The engine applies a limit, and filters other than on plain key columns, only after it has fetched all."""
+        if not self.route.may_use_engine or not self.dataset.is_tiered or self.request.limit:
+            return False
+        filtered = [self.shape.by_name[name] for name, _ in self.request.where]
+        return all(column.name in self.dataset.key and column.sorts_like_python for column in filtered)
+
+    def live_statement(self, since: datetime | None) -> Row:
+        """Return the statement, with its parameters, that reads the range if one database holds both tiers."""
+        select = self.select()
+        rows = self.rows_query(select, select.live_relation(since))
+        return select.guarded_query([select.is_altered(), select.has_unexpected_unit(since)], rows)
 
     def rows_query(self, select: SelectBuilder, relation: str) -> str:
         """Return the query that answers the request from one relation."""
@@ -75,6 +103,8 @@ class _TableRead:
     async def fetch(self, database: AsyncPostgres, statement: Row) -> list[Row]:
         """Run the result of `SelectBuilder.guarded_query`."""
         rows = await database.fetch(*statement, seconds=self.seconds, subject=self.dataset.name)
+        if rows[0][0] is None:
+            raise LargeResultError
         if rows[0][0]:
             raise _StaleError
         return [row[2:] for row in rows] if rows[0][1] else []
@@ -84,10 +114,7 @@ def live_statement(
     dataset: Dataset, shape: TableShape, request: RangeQuery, since: datetime | None, as_arrow: bool
 ) -> Row:
     """Return the statement, with its parameters, that reads a range if one database holds both tiers."""
-    read = _TableRead(dataset, shape, request, as_arrow, 0.0)
-    select = read.select()
-    rows = read.rows_query(select, select.live_relation(since))
-    return select.guarded_query([select.is_altered(), select.has_unexpected_unit(since)], rows)
+    return _TableRead(dataset, shape, request, as_arrow, 0.0).live_statement(since)
 
 
 class TableReadPath:
@@ -100,12 +127,20 @@ class TableReadPath:
         self._by_view: dict[str, float] = {}
 
     async def read(
-        self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float, *, is_hot_table: bool = False
+        self,
+        dataset: Dataset,
+        request: RangeQuery,
+        as_arrow: bool,
+        seconds: float,
+        route: ReadRoute = PRIMARY,
+        *,
+        is_hot_table: bool = False,
     ) -> Any:
         """Read hot and warm rows as dicts or an Arrow table; with `is_hot_table`, only those of `hot.<dataset>`.
 
         Raises:
             NotFound: a unit in the range is cold.
+            LargeResultError: the route allows the query engine, which is faster for this result.
             OutdatedViewError: the columns have changed since the last run, and the range is not all hot.
             TimedOut, StoreUnavailable: a database does not respond.
         """
@@ -117,7 +152,7 @@ class TableReadPath:
                 self._directory.forget_shape(dataset.name)
                 shape = await self._directory.shape(dataset, seconds)
                 shape.column_types(column_names)
-            read = _TableRead(dataset, shape, request, as_arrow, seconds)
+            read = _TableRead(dataset, shape, request, as_arrow, seconds, route)
             try:
                 if is_hot_table or not dataset.is_tiered:
                     return convert_tuples(read.columns, await self._read_hot_table(read), as_arrow)
@@ -211,8 +246,7 @@ class TableReadPath:
 
     async def _read_live(self, read: _TableRead, since: datetime | None) -> list[Row]:
         if self._hot is self._warm:
-            statement = live_statement(read.dataset, read.shape, read.request, since, read.as_arrow)
-            return await read.fetch(self._hot, statement)
+            return await read.fetch(self._hot, read.live_statement(since))
         try:
             return await self._read_hot_and_warm(read, since)
         except errors.PermanentError as exc:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -36,6 +37,7 @@ log = logging.getLogger(__name__)
 
 POOL_MAX = 16
 PROBE_SECONDS = 2.0
+_TIMEOUT_SECONDS_MAX = 2_000_000  # the server keeps milliseconds in 32 bits
 _HINT = "Check the server with `tiering stack status`."
 _CONNECTION_ERRORS = (
     OSError, asyncpg.InterfaceError, asyncpg.PostgresConnectionError, ConnectionError,
@@ -57,6 +59,13 @@ class _UnsharedConnection(asyncpg.Connection):  # type: ignore[misc]
     def __init__(self, protocol: Any, transport: asyncio.BaseTransport, *arguments: Any, **options: Any) -> None:
         super().__init__(protocol, transport, *arguments, **options)
         disconnect_on_fork(transport)
+        self._statement_seconds: float | None = None
+
+    async def limit_statements(self, seconds: float, at_login: float) -> None:
+        """Set `statement_timeout`. It is kept for the next call, so that calls of one kind pay no round trip."""
+        if seconds != (self._statement_seconds or at_login):
+            await self.execute("SELECT set_config('statement_timeout', $1, false)", f"{seconds * 1000:.0f}")
+            self._statement_seconds = seconds
 
 
 class AsyncPostgres:
@@ -66,7 +75,8 @@ class AsyncPostgres:
         name: used in messages.
         size: the connections for one subject. The pool has a quarter more, which a locked table cannot take.
             Waiting for a connection counts towards a call's timeout.
-        statement_seconds: the server-side `statement_timeout`; None for the standard session setting.
+        statement_seconds: the server-side `statement_timeout`; None for the standard session setting. A read with a
+            longer timeout raises it. A write never does, because it must end before its cache fences expire.
         took: called with the name and each call's latency, including the pool wait, even if the call failed.
     """
 
@@ -134,6 +144,9 @@ class AsyncPostgres:
             async with FairTimeout(seconds), share:
                 pool = self._pool or await self._ensure_pool()
                 connection = await pool.acquire()
+                if limit := self._statement_seconds:
+                    needed = math.ceil(min(seconds, _TIMEOUT_SECONDS_MAX)) if operation == "read" else 0
+                    await connection.limit_statements(max(limit, needed), limit)
                 try:
                     result = await action(connection)
                 except asyncpg.InvalidCachedStatementError:
@@ -230,7 +243,7 @@ class AsyncPostgres:
                 min_size=0,
                 max_size=self._size + self._size // 4,
                 init=_set_json_codecs,
-                # No caller leaves session state behind, and the default reset costs a round trip.
+                # No action leaves session state behind, and the default reset costs a round trip.
                 reset=_nothing_to_reset,
             )
             self._pool = pool

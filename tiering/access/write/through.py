@@ -42,7 +42,7 @@ from tiering.model import Dataset
 from tiering.stores.postgres.copy_text import require_unambiguous
 
 STATEMENT_SECONDS = 4.0
-"""The server-side statement timeout."""
+"""The server-side statement timeout of a write."""
 
 SAFE_SECONDS = 0.025
 """Too short for a server to die, be restarted or replaced, and let a reader fill a key."""
