@@ -83,7 +83,7 @@ def test_no_autoscaling_without_a_policy(running: Stack, want: Want) -> None:
     assert "auto_scaling.postgresql_replicas" in found.decision.reason
     assert [one.reader for one in found.use] == ["postgres"]
     assert scaling.scale_to(PostgresStore(settings), 1, NOW) == 0
-    assert [one.reader for one in scaling.inspect_store(PostgresStore(settings), NOW).use] == ["replica-1"]
+    assert [one.reader for one in scaling.inspect_store(PostgresStore(settings), NOW).use] == ["replica-1", "postgres"]
     assert scaling.scale_to(PostgresStore(settings), 0, NOW) == 1
     assert slots(running) == 0
     with pytest.raises(errors.BadArgument, match="0 to 5"):
@@ -112,13 +112,14 @@ def test_policy_limits_are_enforced(running: Stack, want: Want) -> None:
 
 
 @pytest.mark.slow
-def test_busy_readers_add_a_replica(running: Stack, want: Want) -> None:
+@pytest.mark.parametrize("server", ["replica", "primary"])
+def test_busy_readers_add_a_replica(running: Stack, want: Want, server: str) -> None:
     share = 0.1 / (os.cpu_count() or 1)
     settings = want(f"{{scale_out: {share}, scale_in: {share / 10}}}")
     scaling.autoscale_once(PostgresStore(settings), NOW)
     (replica,) = running.replicas.list_configured()
     decisions = []
-    with busy(replica):
+    with busy(replica if server == "replica" else running.postgres):
         for minute in range(1, 8):
             decisions.append(scaling.autoscale_once(PostgresStore(settings), NOW + minute * MINUTE).decision)
             if decisions[-1].action is Action.OUT:

@@ -41,7 +41,7 @@ MEASURE_SECONDS = 1.0
 
 @dataclass(frozen=True, slots=True)
 class CpuUse:
-    """The fraction of its machine's or pod's CPUs that a replica uses, or the primary if there is no replica."""
+    """The fraction of its machine's or pod's CPUs that a replica or the primary uses."""
 
     reader: str
     used: float
@@ -166,7 +166,7 @@ class EmbeddedReplicas(NodeScaler):
         return use, sum(reader.used for reader in use)
 
     def _read_cpu(self) -> CpuReading:
-        names = [replica.name for replica in self._stack.replicas.list_configured()] or [self._stack.postgres.name]
+        names = [server.name for server in (*self._stack.replicas.list_configured(), self._stack.postgres)]
         servers = {name: process for name in names if (process := self._stack.state.process(name))}
         seconds = {f"{name} {proc.pid}/{proc.started}": measure_work([proc.pid])[0] for name, proc in servers.items()}
         return CpuReading(time.monotonic(), seconds)
@@ -186,12 +186,18 @@ class OperatedReplicas(OperatedNodes):
     def __init__(self, operator: PostgresOperator, ledger_url: SecretStr) -> None:
         super().__init__(operator)
         self._measure_readers = operator.measure_readers
+        self._measure_primary = operator.measure_primary
         self._ledger = Postgres(ledger_url, "warm")
 
     def measure(self, now: datetime) -> tuple[tuple[CpuUse, ...], float | None]:
-        """Return each reader's CPU use, and the mean (None without metrics): each reader has its own CPUs."""
-        use = tuple(CpuUse(*reader) for reader in self._measure_readers(now).items())
-        return use, fmean(reader.used for reader in use) if use else None
+        """Return each server's CPU use, and the replicas' mean or the primary's use, whichever is higher.
+
+        Without the replicas' metrics it is None, so that an idle primary does not remove a busy replica.
+        """
+        readers = self._measure_readers(now)
+        primary = self._measure_primary(now)
+        use = tuple(CpuUse(*server) for server in (readers | primary).items())
+        return use, max([fmean(readers.values()), *primary.values()]) if readers else None
 
     def load(self) -> str:
         """Return the saved history as JSON, or an empty string."""

@@ -12,10 +12,12 @@ from urllib.parse import parse_qs
 import boto3
 import pytest
 from botocore.validate import validate_parameters
+from pydantic import SecretStr
 
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
+from tiering.scaling.postgres import OperatedReplicas
 from tiering.stores.operators import aurora, elasticache
 from tiering.stores.operators.opening import open_postgres_operator, open_redis_operator
 
@@ -83,6 +85,7 @@ def test_reader_cpu_is_that_of_the_latest_minute(aws):
         point["Dimensions"] = [{"Name": "DBInstanceIdentifier", "Value": f"{name}-{number}"}]
         aws.client("cloudwatch").put_metric_data(Namespace="AWS/RDS", MetricData=[point])
     assert open_postgres_operator(arn).measure_readers(NOW) == {f"{name}-1": 0.75}
+    assert OperatedReplicas(open_postgres_operator(arn), SecretStr("")).measure(NOW)[1] == 0.99, "the writer is busier"
 
 
 def test_fencing_requires_a_dedicated_parameter_group(aws):

@@ -163,8 +163,18 @@ class Aurora(PostgresOperator):
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
         """Return each reader's CPU utilization in the latest minute that CloudWatch has."""
+        return self._measure_instances(self._readers() or list(self._instances()), now)
+
+    @override
+    def measure_primary(self, now: datetime) -> dict[str, float]:
+        """Return the writer's CPU utilization."""
+        members = self._describe_cluster()["DBClusterMembers"]
+        writers = [member["DBInstanceIdentifier"] for member in members if member["IsClusterWriter"]]
+        return self._measure_instances(writers, now)
+
+    def _measure_instances(self, names: list[str], now: datetime) -> dict[str, float]:
         shares = {}
-        for name in self._readers() or self._instances():
+        for name in names:
             minutes = self._cloudwatch.call(
                 "get_metric_statistics",
                 Namespace="AWS/RDS",

@@ -92,13 +92,19 @@ class CloudNativePg(PostgresOperator):
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
         """Return each replica's CPU usage relative to its pod's CPU request."""
-        spec = self._cluster.read()["spec"]
-        resources = spec.get("resources", {})
+        return self._measure_role("replica" if self._cluster.read()["spec"]["instances"] > 1 else "primary")
+
+    @override
+    def measure_primary(self, now: datetime) -> dict[str, float]:
+        """Return the primary's CPU usage relative to its pod's CPU request."""
+        return self._measure_role("primary")
+
+    def _measure_role(self, role: str) -> dict[str, float]:
+        resources = self._cluster.read()["spec"].get("resources", {})
         cpus = resources.get("requests", {}).get("cpu") or resources.get("limits", {}).get("cpu")
         if not cpus:
             hint = "Set spec.resources.requests.cpu."
             raise errors.Unsupported("measure", self._name.text, "its pods have no CPU request", hint)
-        role = "replica" if spec["instances"] > 1 else "primary"
         return self._cluster.measure_pods(f"cnpg.io/cluster={self._name.name},cnpg.io/instanceRole={role}", cpus)
 
 

@@ -75,3 +75,6 @@ class PostgresOperator(Promoter, Resizer, Protocol):
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
         """Return the CPU utilization of each replica, or of the primary if there are no replicas."""
+
+    def measure_primary(self, now: datetime) -> dict[str, float]:
+        """Return the CPU utilization of the primary, by its name."""
