@@ -23,6 +23,7 @@ from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.trust import TRUST_SECONDS, CacheTrust
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.stores.replicas import ReadReplicas
 from tiering.access.watch import Watch
 from tiering.access.write.archival import ArchivalWriter
 from tiering.access.write.behind import WriteBehind
@@ -59,6 +60,7 @@ class ClientParts(LoopBound):
         self.hot = self.warm
         if not settings.is_one_database:
             self.hot = postgres(settings.hot_pg_url, "hot PostgreSQL")
+        self._replicas = ReadReplicas(self.hot, settings.hot_pg_url, postgres)
         self._bulk = AsyncPostgres(settings.hot_pg_url, "hot PostgreSQL", size=3)
         self._hot_documents = AsyncMongoDatabase(settings.hot_mongo_url, "hot MongoDB")
         self._warm_documents = AsyncMongoDatabase(settings.warm_mongo_url or settings.hot_mongo_url, "warm MongoDB")
@@ -72,7 +74,9 @@ class ClientParts(LoopBound):
         self._blocking = StoreThreads(settings, policies)
         databases = (self.hot, self.warm)
         mongo = (self._hot_documents, self._warm_documents)
-        self._reader = RangeReader(self._directory, databases, mongo, self._blocking, self.cache, budgets, self._calls)
+        self._reader = RangeReader(
+            self._directory, databases, self._replicas, mongo, self._blocking, self.cache, budgets, self._calls
+        )
         self._tickets = self._reader.tickets
         invalidator = CacheInvalidator(self.cache, self.trust, metrics)
         self._archival = ArchivalWriter(self._blocking, self._directory, invalidator, metrics)
@@ -127,5 +131,6 @@ class ClientParts(LoopBound):
         await self.trust.close()
         await self._sessions.close()
         await self.cache.close()
+        await self._replicas.close()
         for store in (self.hot, self.warm, self._bulk, self._hot_documents, self._warm_documents):
             await store.close()

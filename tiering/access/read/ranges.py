@@ -55,6 +55,7 @@ class ReadRoute:
     """What may answer a read of a table's hot and warm rows, besides a statement on the primary."""
 
     may_use_engine: bool = False
+    may_use_replica: bool = False
 
 
 PRIMARY = ReadRoute()

@@ -23,6 +23,7 @@ from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.stores.replicas import ReadReplicas
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind
 
@@ -48,6 +49,7 @@ class RangeReader:
         self,
         directory: DatasetDirectory,
         postgres: tuple[AsyncPostgres, AsyncPostgres],
+        replicas: ReadReplicas,
         mongo: tuple[AsyncMongoDatabase, AsyncMongoDatabase],
         threads: StoreThreads,
         cache: CacheClient,
@@ -57,7 +59,7 @@ class RangeReader:
         self._directory = directory
         self._budgets = budgets
         self._calls = calls
-        self.tables = TableReadPath(directory, *postgres)
+        self.tables = TableReadPath(directory, *postgres, replicas)
         self._reconciled = ReconciliationCheck(directory, *postgres, *mongo, threads)
         self._table_ranges = TableRanges(directory, self.tables, postgres[0], threads, budgets.cold)
         self._mongo = mongo
@@ -144,7 +146,8 @@ class RangeReader:
         """Read hot and warm rows. A large Arrow table comes from the query engine, if this client can use it."""
         source = self._source_of(dataset)
         seconds = _choose_timeout(budget, self._budgets.warm, lake)
-        route = ReadRoute(may_use_engine=as_arrow and self._threads.can_read_now)
+        # A cache miss reads few rows on a short budget, so finding a replica would cost the primary as much.
+        route = ReadRoute(may_use_engine=as_arrow and self._threads.can_read_now, may_use_replica=lake != "direct")
         with suppress(LargeResultError):
             return await source.read_warm(dataset, request, as_arrow, seconds, route)
         seconds = budget or max(seconds, self._budgets.cold)

@@ -28,6 +28,7 @@ from tiering.access.read.ranges import (
 from tiering.access.read.results import convert_tuples
 from tiering.access.read.statements import SelectBuilder
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
+from tiering.access.stores.replicas import ReadReplicas
 from tiering.model import Dataset, Tier
 
 VIEW_SECONDS = 60.0
@@ -100,7 +101,7 @@ class _TableRead:
         """Return the query that answers the request from one relation."""
         return select.rows_query(relation, self.select_list, select.condition(self.request.where), self.request.limit)
 
-    async def fetch(self, database: AsyncPostgres, statement: Row) -> list[Row]:
+    async def fetch(self, database: AsyncPostgres | ReadReplicas, statement: Row) -> list[Row]:
         """Run the result of `SelectBuilder.guarded_query`."""
         rows = await database.fetch(*statement, seconds=self.seconds, subject=self.dataset.name)
         if rows[0][0] is None:
@@ -120,10 +121,13 @@ def live_statement(
 class TableReadPath:
     """The read path for hot and warm rows. Bound to one event loop."""
 
-    def __init__(self, directory: DatasetDirectory, hot: AsyncPostgres, warm: AsyncPostgres) -> None:
+    def __init__(
+        self, directory: DatasetDirectory, hot: AsyncPostgres, warm: AsyncPostgres, replicas: ReadReplicas
+    ) -> None:
         self._directory = directory
         self._hot = hot
         self._warm = warm
+        self._replicas = replicas
         self._by_view: dict[str, float] = {}
 
     async def read(
@@ -183,10 +187,13 @@ class TableReadPath:
         except (errors.AccessDenied, errors.SchemaMismatch):
             return True
 
+    def _hot_source(self, read: _TableRead) -> AsyncPostgres | ReadReplicas:
+        return self._replicas if read.route.may_use_replica else self._hot
+
     async def _read_hot_table(self, read: _TableRead) -> list[Row]:
         select = read.select()
         rows = read.rows_query(select, hot_table(read.dataset))
-        return await read.fetch(self._hot, select.guarded_query([select.is_altered()], rows))
+        return await read.fetch(self._hot_source(read), select.guarded_query([select.is_altered()], rows))
 
     async def _read_moving(self, read: _TableRead) -> list[Row]:
         dataset = read.dataset
@@ -232,7 +239,7 @@ class TableReadPath:
             checks.append(select.has_unit("true"))
         try:
             rows = await read.fetch(
-                self._hot, select.guarded_query(checks, read.rows_query(select, hot_table(read.dataset)))
+                self._hot_source(read), select.guarded_query(checks, read.rows_query(select, hot_table(read.dataset)))
             )
         except _StaleError:
             self._directory.forget_shape(name)
@@ -246,7 +253,7 @@ class TableReadPath:
 
     async def _read_live(self, read: _TableRead, since: datetime | None) -> list[Row]:
         if self._hot is self._warm:
-            return await read.fetch(self._hot, read.live_statement(since))
+            return await read.fetch(self._hot_source(read), read.live_statement(since))
         try:
             return await self._read_hot_and_warm(read, since)
         except errors.PermanentError as exc:
@@ -269,7 +276,7 @@ class TableReadPath:
         rows = select.rows_query(
             select.live_relation(since), with_match, select.condition(by_key), 0 if non_key else request.limit
         )
-        hot = await read.fetch(self._hot, select.guarded_query([select.is_altered()], rows))
+        hot = await read.fetch(self._hot_source(read), select.guarded_query([select.is_altered()], rows))
         select = read.select()
         limit = request.limit and request.limit + sum(not row[-1] for row in hot)
         rows = select.rows_query(

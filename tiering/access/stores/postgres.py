@@ -112,17 +112,7 @@ class AsyncPostgres:
             StoreUnavailable: the server is down, or its circuit breaker is open.
             TieringError: the server's error, translated.
         """
-
-        async def query(connection: AsyncConnection) -> list[Any]:
-            connection.add_log_listener(_log_warning)  # a pool does not keep listeners
-            try:
-                rows: list[Any] = await connection.fetch(statement, *arguments)
-                return rows
-            finally:
-                with contextlib.suppress(asyncpg.InterfaceError):  # a broken connection has left the pool
-                    connection.remove_log_listener(_log_warning)
-
-        return await self.run(query, seconds, "read", subject)
+        return await self.run(lambda connection: fetch_rows(connection, statement, arguments), seconds, "read", subject)
 
     async def execute(self, statement: str, *arguments: Any, seconds: float, subject: str = "") -> str:
         """Run a statement and return its command tag. Raises like `fetch`."""
@@ -291,6 +281,17 @@ class AsyncPostgres:
         self._pool = None
         if pool is not None:
             pool.terminate()
+
+
+async def fetch_rows(connection: AsyncConnection, statement: str, arguments: tuple[Any, ...]) -> list[Any]:
+    """Run a query, and log the server's warnings."""
+    connection.add_log_listener(_log_warning)  # a pool does not keep listeners
+    try:
+        rows: list[Any] = await connection.fetch(statement, *arguments)
+        return rows
+    finally:
+        with contextlib.suppress(asyncpg.InterfaceError):  # a broken connection has left the pool
+            connection.remove_log_listener(_log_warning)
 
 
 def _log_warning(_connection: AsyncConnection, message: Any) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 
 from psycopg2.extensions import make_dsn
@@ -12,23 +15,29 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.model.regions import FENCED, Role
+from tiering.model.secret import part_of
 from tiering.process.waiting import wait_while
 from tiering.stores.operators.port import Promoter, not_promoted_on
 from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.stores.postgres.urls import member_urls
 
 PROMOTE_SECONDS = 60
 POLL_SECONDS = 0.1
+PAGE_BYTES = 8192
+HEADER_BYTES = (24, 40)
 _NOT_RESTARTED = "its operator has not restarted it"
 REPLICAS = "tiering.replicas"
 """A setting on the primary that lists the readable replicas as `name:port name:port`. A name may contain `*`."""
 
-_HAS_NONE = f"SELECT coalesce(current_setting('{REPLICAS}', true), '') = '' OR pg_is_in_recovery()"
+_HAS_NONE = f"SELECT coalesce(current_setting('{REPLICAS}', true), '') = ''"
 
-_REPLICAS = f"""
+STREAMING_REPLICAS = f"""
 SELECT current_setting('{REPLICAS}', true), pg_current_wal_insert_lsn()::text,
        ARRAY(SELECT ARRAY[application_name, host(client_addr)] FROM pg_stat_replication WHERE state = 'streaming'
              AND reply_time > clock_timestamp() - interval '3 seconds'
-             AND coalesce(replay_lag, interval '0') < interval '1 second')"""  # noqa: S608
+             AND coalesce(replay_lag, interval '0') < interval '1 second')
+WHERE current_setting('{REPLICAS}', true) <> '' AND NOT pg_is_in_recovery()"""  # noqa: S608
+"""The setting, the current LSN, and the replicas that lag by less than a second. No row if none may be read."""
 
 _ROLE = "SELECT pg_is_in_recovery(), clock_timestamp(), current_setting('default_transaction_read_only')::boolean"
 
@@ -46,6 +55,20 @@ SELECT coalesce(pg_last_xact_replay_timestamp(), pg_postmaster_start_time())
 WHERE NOT pg_is_in_recovery() AND pg_last_wal_receive_lsn() IS NOT NULL AND NOT EXISTS (
     SELECT FROM pg_settings WHERE name ~ '^recovery_(min_apply_delay|target_(lsn|name|time|xid))$'
        AND setting NOT IN ('', '0'))"""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaAddress:
+    """Where a replica listens. None stands for the primary's host or port."""
+
+    name: str
+    host: str | None
+    port: str | None
+
+    def url(self, primary_url: SecretStr) -> SecretStr:
+        """Return its URL, with the login of the primary's, which may list several hosts and ask for a writable one."""
+        first_url = next(iter(member_urls(primary_url).values()))
+        return part_of(first_url, partial(make_dsn, port=self.port, hostaddr=self.host, target_session_attrs="any"))
 
 
 def read_promotion_time(database: Postgres) -> datetime | None:
@@ -121,18 +144,32 @@ def find_replicas(primary: Postgres) -> tuple[list[Postgres], str]:
     The list is empty if the server declares no replicas, is itself a standby, or hides its replicas from this user.
     """
     with primary.transaction("inspect", primary.name, read_only=True) as connection:
-        ((has_none,),) = fetch(connection, _HAS_NONE)
-        if has_none:
+        if fetch(connection, _HAS_NONE) == [(True,)]:  # this needs no right to the statistics views
             return [], ""
-        ((patterns, lsn, replicas),) = fetch(connection, _REPLICAS)
-    primary_url = primary.url.get_secret_value()
-    urls = {}
+        rows = fetch(connection, STREAMING_REPLICAS)
+    patterns, lsn, streaming = rows[0] if rows else ("", "", [])
+    addresses = match_replicas(patterns, streaming)
+    return [Postgres(address.url(primary.url), f"{primary.name}, {address.name}") for address in addresses], lsn
+
+
+def match_replicas(patterns: str, streaming: Sequence[Sequence[str]]) -> list[ReplicaAddress]:
+    """Return the readable replicas, from a row of STREAMING_REPLICAS."""
+    addresses = {}
     for word in patterns.split():
         pattern, _, port = word.partition(":")
-        for name, address in replicas:
+        for name, host in streaming:
             if fnmatchcase(name, pattern):
-                urls[name] = make_dsn(primary_url, port=port or None, hostaddr=_remote_address(address))
-    return [Postgres(SecretStr(url), f"{primary.name}, {name}") for name, url in urls.items()], lsn
+                addresses[name] = ReplicaAddress(name, _remote_address(host), port or None)
+    return list(addresses.values())
+
+
+def last_record_end(position: int) -> int:
+    """Return the LSN at which the last WAL record ends, given the next one's start. A page header can lie between.
+
+    Page headers have 24 bytes, or 40 at the start of a segment. Source: PostgreSQL's xlog_internal.h.
+    """
+    page_offset = position % PAGE_BYTES
+    return position - page_offset if page_offset in HEADER_BYTES else position
 
 
 def _remote_address(address: str | None) -> str | None:
