@@ -22,7 +22,7 @@ app = typer.Typer(
 def show(as_json: Json = False) -> None:
     """Show the load of each Redis master and PostgreSQL server.
 
-    For Redis, "in memory" is all data on a master and "in use" is the part that was accessed recently.
+    For Redis, "in memory" is all data on a master and "in use" is what was accessed recently or cannot be evicted.
 
     Examples:
         tiering scale show

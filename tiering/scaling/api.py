@@ -41,8 +41,14 @@ def autoscale_once(store: ScaledStore, now: datetime, report: Report = lambda _:
         _finish_interrupted_resize(store.nodes, report)
         status, history = store.evaluate(now)
         decision = status.decision
-        if decision.action is not Action.STAY and _resize(store.nodes, decision.nodes, report, f": {decision.reason}"):
-            history = ScalingHistory(now)
+        try:
+            if decision.action is not Action.STAY and _resize(
+                store.nodes, decision.nodes, report, f": {decision.reason}"
+            ):
+                history = ScalingHistory(now)
+        except errors.StoreFull:
+            store.save(ScalingHistory(now))  # the cooldown keeps the next run from failing in the same way
+            raise
         store.save(history)
     return status
 
@@ -53,6 +59,7 @@ def scale_to(store: ScaledStore, count: int, now: datetime, report: Report = lam
     Raises:
         BadArgument: the count is outside the policy's limits.
         Unsupported: the store is replicated to another region, or its operator is busy.
+        StoreFull: that many nodes cannot hold the data.
     """
     if not store.nodes_min <= count <= store.policy.nodes_max:
         cause = f"the policy allows {store.nodes_min} to {store.policy.nodes_max}"
@@ -63,7 +70,13 @@ def scale_to(store: ScaledStore, count: int, now: datetime, report: Report = lam
         raise errors.Unsupported("scale", store.name, cause, hint)
     with store.nodes.lock():
         old_count = store.nodes.count()
-        _finish_interrupted_resize(store.nodes, report)
+        try:
+            _finish_interrupted_resize(store.nodes, report)
+        except errors.StoreFull:
+            if count <= old_count:  # otherwise, this is the remedy
+                raise
+        if count < old_count:
+            store.require_capacity(count)
         if _resize(store.nodes, count, report):
             store.save(ScalingHistory(now))
     return old_count

@@ -101,6 +101,10 @@ class PostgresStore(ScaledStore):
         return replace(decision, nodes=self.nodes_min) if is_short and decision.action is Action.OUT else decision
 
     @override
+    def require_capacity(self, count: int) -> None:
+        """Do nothing: every server has all the data."""
+
+    @override
     def save(self, history: ScalingHistory) -> None:
         self.nodes.save(history)
 

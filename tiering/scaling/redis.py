@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import AbstractContextManager
+from collections.abc import Collection, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -13,7 +13,8 @@ from typing_extensions import override
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.hash_slots import SLOTS
-from tiering.model.scaling import Sample, Scaled, ScalingState
+from tiering.model.scaling import Action, Sample, Scaled, ScalingState
+from tiering.model.text import plural
 from tiering.scaling.plan.decide import decide_scaling
 from tiering.scaling.plan.slots import plan_slots
 from tiering.scaling.store import (
@@ -25,17 +26,28 @@ from tiering.scaling.store import (
     busy_reason,
     read_policy,
 )
-from tiering.scaling.stores.redis import find_stack, measure_memory, read_key, write_key
+from tiering.scaling.stores.redis import (
+    doubled_memory,
+    find_stack,
+    measure_kept_fraction,
+    measure_memory,
+    read_key,
+    read_own_slots,
+    write_key,
+)
 from tiering.settings import Settings
 from tiering.stores.operators.opening import open_redis_operator
-from tiering.stores.redis.slots import move_slots, read_topology, settled_topology, slot_owners
+from tiering.stores.redis.slots import move_slots, read_topology, settled_topology, slot_owners, unfinished_migrations
+from tiering.stores.redis.topology import ClusterMaster
 
 HISTORY_KEY = "tiering:scaling"
+KEPT_FRACTION_MAX = 0.9
+"""Slots differ in size, so some masters are full before their mean is."""
 
 
 @dataclass(frozen=True, slots=True)
 class RedisStatus(ScalingStatus):
-    """`used` is the fraction of `maxmemory` that holds recently used keys, `taken` the fraction that is allocated."""
+    """`used` is the fraction of `maxmemory` that is in use (see `MemoryUse`), `taken` the one that is allocated."""
 
     taken: float
 
@@ -68,13 +80,27 @@ class RedisStore(ScaledStore):
         limit = sum(node.bytes_max for node in use)
         used = sum(node.used_bytes for node in use) / limit
         taken = sum(node.taken_bytes for node in use) / limit
-        history = ScalingHistory.from_json(read_key(self._url, HISTORY_KEY), now).with_sample(Sample(now, used, count))
+        saved = ScalingHistory.from_json(read_key(self._url, HISTORY_KEY), now)
+        history = saved.with_sample(Sample(now, used, count))
         syncing = [node.master for node in use if node.is_being_copied]
         busy = f"a full sync of {syncing[0]} is running" if syncing else busy_reason(self.nodes)
         state = ScalingState(count, history.changed_at, busy, self.nodes.may_scale_in)
         decision = decide_scaling(history.samples, self.policy, state, now)
+        if decision.action is Action.IN:
+            used = max(used, measure_kept_fraction(self._url, read_topology(self._url)))
+            history = saved.with_sample(Sample(now, used, count))
+            decision = decide_scaling(history.samples, self.policy, state, now)
         status = RedisStatus(self.policy, self._is_automatic, count, use, used, history.changed_at, decision, taken)
         return status, history
+
+    @override
+    def require_capacity(self, count: int) -> None:
+        topology = read_topology(self._url)
+        kept = measure_kept_fraction(self._url, topology) * len(topology.masters) / count
+        if kept > KEPT_FRACTION_MAX:
+            cause = f"sessions and other keys that cannot be evicted would take {kept:.0%} of the memory"
+            hint = "No node was removed. Raise maxmemory, or delete keys first."
+            raise errors.StoreFull("scale", f"{self.name} to {plural(count, self.noun)}", cause, hint)
 
     @override
     def save(self, history: ScalingHistory) -> None:
@@ -127,13 +153,41 @@ def balance_slots(url: SecretStr, drain_ports: Collection[int] = ()) -> None:
 
     Raises:
         StoreUnavailable: a master does not respond. No data is lost; the next call resumes.
+        StoreFull: a master cannot hold its share. The slots are back where they were.
     """
-    topology, _, _ = settled_topology(url)
+    try:
+        topology, _, _ = settled_topology(url)
+    except errors.StoreFull:  # an earlier run ended before it could roll back
+        _return_slots(url, slot_owners(read_topology(url)))
+        topology, _, _ = settled_topology(url)
     masters = {master.node_id: master for master in topology.masters}
     owners = [master for master in slot_owners(topology) if master is not None]
     targets = [master.node_id for master in topology.masters if master.port not in drain_ports]
     moves = plan_slots([master.node_id for master in owners], targets)
-    move_slots(url, [(slot, owners[slot], masters[target]) for slot, target in moves.items()])
+    try:
+        move_slots(url, [(slot, owners[slot], masters[target]) for slot, target in moves.items()])
+    except errors.StoreFull as exc:
+        _return_slots(url, owners)
+        raise errors.StoreFull(exc.operation, exc.subject, f"{exc.cause}; the slots were moved back", exc.hint) from exc
+
+
+def _return_slots(url: SecretStr, owners: Sequence[ClusterMaster | None]) -> None:
+    """Give each slot back to its former owner, after a target has run out of memory.
+
+    A migration cannot be reversed halfway: a master that loses a slot deletes the keys that it still has in it. So the
+    open ones are completed first, which takes more memory than their target has.
+    """
+    topology = read_topology(url, with_empty=True)
+    with ExitStack() as limits:
+        for master in topology.masters:
+            limits.enter_context(doubled_memory(url, master))
+        move_slots(url, unfinished_migrations(url, topology))
+        moves = []
+        for master in topology.masters:
+            for slot in read_own_slots(url, master):
+                if (owner := owners[slot]) is not None and owner.node_id != master.node_id:
+                    moves.append((slot, master, owner))
+        move_slots(url, moves)
 
 
 def is_balanced(url: SecretStr) -> bool:

@@ -112,6 +112,9 @@ class ScaledStore(Protocol):
     def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
         """Measure and decide. The returned history includes the new sample and is not saved yet."""
 
+    def require_capacity(self, count: int) -> None:
+        """Raise StoreFull if this lower number of nodes cannot hold the data."""
+
     def save(self, history: ScalingHistory) -> None:
         """Save the history for the next run."""
 

@@ -1,13 +1,15 @@
 """Measure the working set of a Redis Cluster, and store the scaler's history in it.
 
 A cache that evicts is always full, so allocated memory does not show the need. The working set is estimated from the
-idle times of sampled keys: a key that was idle for an hour does not count.
+idle times of sampled keys: a key that was idle for an hour does not count, unless it cannot be evicted.
 """
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +17,17 @@ from pydantic import SecretStr
 from redis.exceptions import ResponseError
 
 from tiering import errors
+from tiering.stores.activity import record_store_call
 from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
+from tiering.stores.redis.sessions import is_session_key
 from tiering.stores.redis.slots import connect_master, run_pipeline
-from tiering.stores.redis.topology import ClusterTopology
+from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, own_node
 
 KEYS_SAMPLED = 200
+KEYS_AT_ONCE = 1000
 IDLE_SECONDS_MAX = 3600
+_NO_TTL = -1
+_SET_WHEN_FULL = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], ARGV[1])"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +36,7 @@ class MemoryUse:
 
     Attributes:
         taken_bytes, bytes_max: Redis's `used_memory` and `maxmemory`.
-        used_bytes: the estimated part of `taken_bytes` whose keys were read or written within the last hour.
+        used_bytes: the estimated part of `taken_bytes` whose keys were used within the last hour, or must be kept.
         is_being_copied: a full sync to a replica or a backup is running.
     """
 
@@ -59,22 +66,75 @@ def measure_memory(url: SecretStr, topology: ClusterTopology) -> tuple[MemoryUse
                 raise errors.PermanentError("measure", f"Redis {master.address}", "it has no memory limit", hint)
             replicas = [value for key, value in info.items() if key.startswith("slave") and isinstance(value, dict)]
             is_syncing = any(replica.get("state") != "online" for replica in replicas)
-            used = round(allocated * _used_fraction(node))
+            used = round(allocated * _used_fraction(node, str(info.get("maxmemory_policy", ""))))
             usages.append(MemoryUse(master.address, master.slot_count, allocated, used, limit, is_syncing))
     return tuple(usages)
 
 
-def _used_fraction(node: Any) -> float:
-    """Estimate the fraction of the stored bytes that was used recently."""
+def _used_fraction(node: Any, policy: str) -> float:
+    """Estimate the fraction of the stored bytes that was used recently or must be kept."""
     keys = [key for key in run_pipeline(node, [("RANDOMKEY",)] * KEYS_SAMPLED) if isinstance(key, str)]
-    if not keys:
-        return 0.0
     idle = run_pipeline(node, [("OBJECT IDLETIME", key) for key in keys])
+    used = 0
+    total = 0
+    for (size, is_kept), seconds in zip(_weigh_keys(node, keys, policy), idle, strict=True):
+        total += size
+        # Under an LFU policy Redis has no idle times and returns an error. Every key then counts as used.
+        if is_kept or not isinstance(seconds, int) or seconds <= IDLE_SECONDS_MAX:
+            used += size
+    return used / max(1, total)
+
+
+def measure_kept_fraction(url: SecretStr, topology: ClusterTopology) -> float:
+    """Return the fraction of all `maxmemory` whose keys must be kept.
+
+    This reads the size of every key, because a sample misses a few large ones.
+    """
+    kept_bytes = 0.0
+    limit = 0
+    for master in topology.masters:
+        with connect_master(url, master) as node:
+            info = node.info("memory")
+            kept = 0
+            total = 0
+            keys = node.scan_iter(count=KEYS_AT_ONCE)
+            while batch := list(islice(keys, KEYS_AT_ONCE)):
+                weights = list(_weigh_keys(node, batch, str(info.get("maxmemory_policy", ""))))
+                total += sum(size for size, _ in weights)
+                kept += sum(size for size, is_kept in weights if is_kept)
+                record_store_call()
+        kept_bytes += int(info["used_memory"]) * kept / max(1, total)
+        limit += int(info["maxmemory"])
+    return kept_bytes / limit if limit else 0.0
+
+
+def _weigh_keys(node: Any, keys: Sequence[str], policy: str) -> Iterator[tuple[int, bool]]:
+    """Yield each key's size, and whether it must be kept: the policy cannot evict it, or it is a session."""
     sizes = run_pipeline(node, [("MEMORY USAGE", key) for key in keys])
-    samples = [(size, seconds) for size, seconds in zip(sizes, idle, strict=True) if isinstance(size, int)]
-    # Under an LFU policy Redis has no idle times and returns an error. Every key then counts as used.
-    used = sum(size for size, seconds in samples if not isinstance(seconds, int) or seconds <= IDLE_SECONDS_MAX)
-    return used / max(1, sum(size for size, _ in samples))
+    ttls = run_pipeline(node, [("PTTL", key) for key in keys])
+    for key, size, ttl_ms in zip(keys, sizes, ttls, strict=True):
+        is_evictable = policy.startswith("allkeys") or (policy.startswith("volatile") and ttl_ms != _NO_TTL)
+        is_kept = not is_evictable or is_session_key(key.encode(errors="surrogateescape"))
+        # If MEMORY is refused, all keys weigh the same.
+        yield (size if isinstance(size, int) else 1), is_kept
+
+
+@contextmanager
+def doubled_memory(url: SecretStr, master: ClusterMaster) -> Iterator[None]:
+    """Let a master take another's keys for a moment. After a crash, the higher limit lasts until its next start."""
+    with connect_master(url, master) as node:
+        limit = int(node.info("memory")["maxmemory"])
+        node.config_set("maxmemory", 2 * limit)
+        try:
+            yield
+        finally:
+            node.config_set("maxmemory", limit)
+
+
+def read_own_slots(url: SecretStr, master: ClusterMaster) -> list[int]:
+    """List a master's slots as it knows them. Other nodes learn of a migration a moment later."""
+    with connect_master(url, master) as node:
+        return [slot for begin, end in own_node(node).slots for slot in range(begin, end + 1)]
 
 
 def find_stack(url: SecretStr) -> Path:
@@ -98,6 +158,6 @@ def read_key(url: SecretStr, key: str) -> str:
 
 
 def write_key(url: SecretStr, key: str, text: str) -> None:
-    """Set a string value."""
+    """Set a string value, also on a full server: without its samples, that would never be scaled out."""
     with map_redis_errors("write", key), closing(connect_redis(url)) as client:
-        client.set(key, text)
+        client.eval(_SET_WHEN_FULL, 1, key, text)

@@ -35,6 +35,11 @@ return redis.call('UNLINK', KEYS[1])
 """
 
 
+def is_session_key(key: bytes) -> bool:
+    """Return whether a key matches KEYS."""
+    return key.startswith(b"session:")
+
+
 def put_command(key: str, value: bytes, seconds: int) -> tuple[Any, ...]:
     """Build the command that stores a session for `seconds`."""
     return "EVAL", _PUT, 1, key, value, seconds

@@ -198,6 +198,7 @@ def move_slots(url: SecretStr, moves: Iterable[Move]) -> int:
 
     Raises:
         StoreUnavailable: a master does not respond or rejects a command. No data is lost, and all keep serving.
+        StoreFull: a target is out of memory. Some slots stay in migration.
     """
     by_route: dict[tuple[ClusterMaster, ClusterMaster], list[int]] = {}
     for slot, source, target in moves:
@@ -222,6 +223,7 @@ class _KeyMigrator:
 
     def __init__(self, from_node: Any, target: ClusterMaster, login: Sequence[str]) -> None:
         self._from_node = from_node
+        self._target = target
         self._at_once = KEYS_AT_FIRST
         self._has_replica = int(from_node.info("replication")["connected_slaves"]) > 0
         # REPLACE: an interrupted MIGRATE can leave a key on both masters, and the source's value is the valid one.
@@ -241,7 +243,14 @@ class _KeyMigrator:
             self._from_node, [("CLUSTER GETKEYSINSLOT", *part) for part in _take_key_batch(keys_left, self._at_once)]
         )
         listed_at = time.monotonic()
-        _run_commands(self._from_node, [(*self._words, *keys) for keys in key_lists if keys])
+        try:
+            _run_commands(self._from_node, [(*self._words, *keys) for keys in key_lists if keys])
+        except ResponseError as exc:
+            if "OOM command not allowed" not in str(exc):
+                raise
+            cause = "it is full of keys that cannot be evicted"
+            hint = "Raise its maxmemory, or add a node with `tiering scale apply --to`."
+            raise errors.StoreFull("move slots to", f"Redis {self._target.address}", cause, hint) from exc
         # The first call measures the round-trip time. What the second takes beyond that is the source's pause.
         pause = time.monotonic() - listed_at - (listed_at - started_at)
         self._at_once = max(1, self._at_once // 2) if pause > PAUSE_SECONDS else min(KEYS_AT_ONCE, self._at_once * 2)
