@@ -70,6 +70,7 @@ class AsyncMongoDatabase:
         self._url = url
         self._client: pymongo.AsyncMongoClient[dict[str, Any]] | None = None
         self._opened_for = 0
+        self._seeds: frozenset[object] = frozenset()
         if url and extras.DOCUMENTS.is_installed:
             extras.load(mongo_errors)  # and with it the driver, which would take more than the first read's budget
 
@@ -89,6 +90,7 @@ class AsyncMongoDatabase:
                     connectTimeoutMS=2000,
                     tz_aware=True,
                 )
+                self._seeds = mongo_errors.known_members(self._client)
             return self._client.get_default_database(codec_options=_codec())[name]
         except (pymongo.errors.PyMongoError, ValueError):
             raise mongo_errors.bad_url_error(self.name) from None
@@ -200,6 +202,8 @@ class AsyncMongoDatabase:
                 result = await log_in_async(self._url or SecretStr(""), action, mongo_errors.is_login_refused)
         except pymongo.errors.PyMongoError as exc:
             problem = mongo_errors.translate_error(exc, operation, subject)
+            if self._client is not None and mongo_errors.has_lost_replica_set(self._client, self._seeds):
+                self._client = None  # not closed, because other calls may be using it
             is_slow_query = isinstance(exc, pymongo.errors.ExecutionTimeout)
             if isinstance(problem, errors.StoreUnavailable) and not is_slow_query:
                 self.breaker.record_failure(time.monotonic())

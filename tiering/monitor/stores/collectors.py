@@ -20,6 +20,7 @@ from pydantic import SecretStr
 from pymongo import ReadPreference
 from pymongo.errors import OperationFailure
 
+from tiering import errors
 from tiering.access.plan import FIELD, SHARE_SECONDS, STREAM, ClientReport, aggregate_reports, parse_report
 from tiering.model.watched import MissingRight, Sample, Series, ServerStart
 from tiering.monitor.plan.replicas import Lags, ReplicaTracker
@@ -135,6 +136,13 @@ class RedisCollector:
 
     def __call__(self) -> Sample:
         """Collect once."""
+        try:
+            return self._collect()
+        except errors.TieringError:
+            self.close()  # a cluster's client knows only the nodes that it last saw, and has forgotten the URL
+            raise
+
+    def _collect(self) -> Sample:
         with map_redis_errors("inspect", "Redis"):
             client = self._client = self._client or connect_redis(self._url, self._timeout_seconds)
             is_cluster = hasattr(client, "PRIMARIES")
@@ -179,6 +187,7 @@ class RedisCollector:
         """Close the connections."""
         if self._client is not None:
             self._client.close()
+            self._client = None
 
 
 def _parse_info(masters: dict[str, dict[str, Any]]) -> Sample:

@@ -1,4 +1,4 @@
-"""A MongoDB client that opens on first use, and reopens when the password in its URL is rotated."""
+"""A MongoDB client that opens on first use, and reopens when its password is rotated or all members have moved."""
 
 from __future__ import annotations
 
@@ -17,7 +17,13 @@ from pymongo.errors import OperationFailure, PyMongoError
 from tiering.model.secret import LiveSecret
 from tiering.stores.login import log_in
 from tiering.stores.mongo.commands import CommandWatcher
-from tiering.stores.mongo.errors import bad_url_error, is_login_refused, missing_url_error
+from tiering.stores.mongo.errors import (
+    bad_url_error,
+    has_lost_replica_set,
+    is_login_refused,
+    known_members,
+    missing_url_error,
+)
 
 LOGIN_SECONDS = 1.0
 
@@ -54,6 +60,7 @@ class LazyClient:
         self._options = options
         self._lock = threading.Lock()
         self._opened: tuple[str, MongoClient[dict[str, Any]]] | None = None
+        self._seeds: frozenset[object] = frozenset()
 
     def get(self) -> MongoClient[dict[str, Any]]:
         """Return the client. One that was opened with an earlier password stays usable.
@@ -65,7 +72,7 @@ class LazyClient:
             url = self._url.get_secret_value()
             if not url:
                 raise missing_url_error(self._name)
-            if self._opened is None or self._opened[0] != url:
+            if self._opened is None or self._opened[0] != url or has_lost_replica_set(self._opened[1], self._seeds):
                 self._opened = self._open()
             return self._opened[1]
 
@@ -101,6 +108,7 @@ class LazyClient:
             client = MongoClient[dict[str, Any]](url, connect=False, event_listeners=watchers, **self._options)
         except (PyMongoError, ValueError):
             raise bad_url_error(self._name) from None
+        self._seeds = known_members(client)
         for watcher in watchers:
             watcher.client = weakref.ref(client)
         return url, client

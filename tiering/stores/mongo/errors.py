@@ -165,3 +165,17 @@ def is_duplicate_id(error: dict[str, Any]) -> bool:
         return False
     pattern = error.get("keyPattern")
     return list(pattern) == ["_id"] if pattern else " index: _id_ " in str(error.get("errmsg", ""))
+
+
+def known_members(client: Any) -> frozenset[object]:
+    """Return the addresses that a client knows. Before its first use, they are those of its URL."""
+    return frozenset(client.topology_description.server_descriptions())
+
+
+def has_lost_replica_set(client: Any, seeds: frozenset[object]) -> bool:
+    """Return whether a client reaches no member, and has dropped an address of its URL, which it never tries again."""
+    topology = client.topology_description
+    if topology.topology_type_name != "ReplicaSetNoPrimary":
+        return False
+    members = topology.server_descriptions()
+    return not seeds <= members.keys() and all(member.error for member in members.values())

@@ -201,11 +201,16 @@ class HeatCounters:
 
     @contextlib.contextmanager
     def client(self, operation: str, subject: str) -> Iterator[Any]:
-        """Yield the driver's client, which reconnects by itself, and translate its exceptions."""
+        """Yield the driver's client, and translate its exceptions. After a failure, it starts from the URL again."""
         from tiering.stores.redis.errors import map_redis_errors  # deferred: the import takes 0.2 s
 
-        with map_redis_errors(operation, subject):
-            yield self._get_client()
+        try:
+            with map_redis_errors(operation, subject):
+                yield self._get_client()
+        except (errors.StoreUnavailable, errors.AccessDenied):
+            # A cluster's client knows only the nodes that it last saw. Other threads may be using it, so it stays open.
+            self._client = None
+            raise
 
     def _get_client(self) -> Any:
         from redis.backoff import NoBackoff
@@ -216,10 +221,12 @@ class HeatCounters:
         if self.url is None:
             raise errors.StoreUnavailable("connect", "Redis", "TIERING_REDIS_URL is not set")
         with self._connecting:
-            if self._client is None:
+            client = self._client
+            if client is None:
                 retry = Retry(NoBackoff(), 2)
-                self._client = connect_redis(self.url, self._timeout, decode_responses=False, retry=retry)
-            return self._client
+                client = connect_redis(self.url, self._timeout, decode_responses=False, retry=retry)
+                self._client = client
+            return client
 
     def close(self) -> None:
         """Wait briefly for queued accesses, then close the connections."""
