@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 
 import pytest
 from pydantic import SecretStr
 from redis import Redis
 
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.setups.access_client import one_redis, run
 from tests.support.wait import wait_until
 from tiering import errors
@@ -67,8 +69,21 @@ def test_service_without_replication_and_config_is_reported():
     with one_redis(*hidden) as server:
         with pytest.raises(errors.Unsupported, match="provider's snapshots"):
             count_keys(server.url)
-        assert b"keeps its settings" in redis_settings(server.url)
+        text, left_out = redis_settings(server.url)
+        assert b"user default" in text
+        assert left_out == ["the settings of Redis, which refuses CONFIG GET"]
         assert {"psync", "config"} <= set(redis_facts(server.url).missing)
+
+
+def test_a_disallowed_command_is_not_an_outage():
+    """Azure's reply to REPLCONF."""
+    with (
+        one_redis() as server,
+        closing(FaultyProxy(server.url.get_secret_value())) as proxy,
+        proxy.fault(Fault(answer=b"-ERR Command disallowed\r\n")),
+        pytest.raises(errors.Unsupported, match="provider's snapshots"),
+    ):
+        count_keys(SecretStr(proxy.url.replace("http", "redis")))
 
 
 @pytest.mark.slow

@@ -211,7 +211,7 @@ def collect_configuration(
     """Collect the files under `root`, the policy file and those that it names, and the servers' settings and schemas.
 
     Raises:
-        StoreUnavailable: a server is unreachable. A partial configuration is never backed up.
+        StoreUnavailable: a server is unreachable. A part that Redis refuses is only left out, and named.
     """
     files = {path for pattern in CONFIGURATION_FILES for path in root.glob(pattern) if path.is_file()}
     trees = {f"project/{path.relative_to(root).as_posix()}": path for path in sorted(files)}
@@ -223,6 +223,7 @@ def collect_configuration(
         texts[f"servers/postgresql-{name}.conf"] = postgres_settings(database)
         shape = json.dumps(postgres_shape(database), sort_keys=True, indent=1)
         texts[f"servers/postgresql-{name}.schema.json"] = shape.encode()
+    refused: list[str] = []
     if redis is not None:
-        texts["servers/redis.conf"] = redis_settings(redis)
-    return SnapshotSources(trees, texts, named_files.left_out)
+        texts["servers/redis.conf"], refused = redis_settings(redis)
+    return SnapshotSources(trees, texts, [*named_files.left_out, *refused])

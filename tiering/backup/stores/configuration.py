@@ -51,18 +51,24 @@ def postgres_settings(database: Postgres) -> bytes:
     return _encode_lines(lines)
 
 
-def redis_settings(url: SecretStr) -> bytes:
-    """List the settings and ACL rules of one Redis node. The other nodes of a cluster are assumed to match."""
+def redis_settings(url: SecretStr) -> tuple[bytes, list[str]]:
+    """List the settings and ACL rules of one Redis node, and describe the parts that it refuses to show.
+
+    The other nodes of a cluster are assumed to match.
+    """
+    lines = []
+    left_out = []
     with map_redis_errors("read settings of", "Redis"), closing(connect_node(url)) as client:
         try:
-            settings = client.config_get("*")
-            users = [str(line) for line in client.acl_list()]
-        except ResponseError as exc:
-            if not str(exc).startswith("unknown command"):
-                raise
-            return _encode_lines(["# This service keeps its settings to itself."])
-    lines = [f"{name} {redact_setting(str(name), str(value))}" for name, value in sorted(settings.items())]
-    return _encode_lines([*lines, *(re.sub(r" [#>]\S+", f" #{HIDDEN}", line) for line in users)])
+            for name, value in sorted(client.config_get("*").items()):
+                lines.append(f"{name} {redact_setting(str(name), str(value))}")
+        except ResponseError:  # each provider has its own words for it
+            left_out.append("the settings of Redis, which refuses CONFIG GET")
+        try:
+            lines += [re.sub(r" [#>]\S+", f" #{HIDDEN}", str(line)) for line in client.acl_list()]
+        except ResponseError:
+            left_out.append("the users of Redis, which refuses ACL LIST")
+    return _encode_lines([*lines, *(f"# Left out: {part}." for part in left_out)]), left_out
 
 
 def redact_setting(name: str, value: str) -> str:

@@ -276,7 +276,7 @@ def _send_command(sock: socket.socket, file: IO[bytes], subject: str, *words: by
     text = line.decode(errors="replace").strip()
     if text.startswith("-NOPERM") or text.startswith("-NOAUTH"):
         raise errors.AccessDenied("copy", subject, text[1:], "Grant the user the ACL rules +psync +replconf.")
-    if text.startswith("-ERR unknown command"):
+    if text.startswith("-ERR unknown command") or "command disallowed" in text.lower():  # the latter on Azure
         raise errors.Unsupported("copy", subject, "this service does not allow replication", _PROVIDER_HINT)
     if not text.startswith("+"):
         cause = text[1:] if text else "the server closed the connection"

@@ -6,11 +6,14 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.access.plan.keys import KINDS
+from tiering.access.stores.cache.connection import ServerConnection
 from tiering.access.stores.cache.servers import CacheServers
+from tiering.model.hash_slots import SLOTS
 
 TIMEOUT_SECONDS = 5.0
 
 _FIND_DENIED = """
+-- KEYS: unused, but Tair's cluster refuses a script without a key.
 -- ARGV: a key of each kind. Returns the first command that the user may not run.
 local calls = {{'GET'}, {'MGET'}, {'SET', ''}, {'DEL'}, {'UNLINK'}, {'PTTL'}, {'GETRANGE', 0, 0}, {'SETRANGE', 0, ''}}
 for _, key in ipairs(ARGV) do
@@ -27,7 +30,9 @@ async def find_bypass_cause(url: SecretStr) -> str:
     keys = [f"{kind.name}:*" for kind in KINDS]
     try:
         for server in await servers.masters(TIMEOUT_SECONDS):
-            denied = await server.call("EVAL", _FIND_DENIED, 0, *keys, seconds=TIMEOUT_SECONDS)
+            denied = await server.call(
+                "EVAL", _FIND_DENIED, 1, _key_on(servers, server), *keys, seconds=TIMEOUT_SECONDS
+            )
             if server.restriction:
                 return server.restriction
             if isinstance(denied, bytes):
@@ -39,3 +44,9 @@ async def find_bypass_cause(url: SecretStr) -> str:
     finally:
         servers.close()
     return ""
+
+
+def _key_on(servers: CacheServers, master: ServerConnection) -> str:
+    """Return a key that belongs to a master."""
+    keys = (f"row:{number}" for number in range(16 * SLOTS))
+    return next((key for key in keys if servers.cached_server(key) is master), "row:0")
