@@ -104,6 +104,7 @@ def recover(
     stores: list[StoreName] | None = None,
     check: str | None = None,
     directory: str = "recovered",
+    sessions: bool = True,
 ) -> RecoveryOutcome | None:
     """Recover stores to a point in time. The run shows its plan and pauses for approval before it writes anything.
 
@@ -120,6 +121,7 @@ def recover(
         check: for data_corruption, a PostgreSQL SELECT that returns only wrong rows. The target is then the last time
             at which it returned none.
         directory: where on the worker PostgreSQL and files are restored, each time in a new subdirectory.
+        sessions: restore the sessions of Redis, which undoes the logouts since its backup.
     """
     if problem := _describe_conflict(incident, to, check):
         return failed(None, problem)
@@ -136,7 +138,7 @@ def recover(
             return completed(None, "`check` returns no rows at the latest recovery point", "Skipped")
         to = previous.result
 
-    planned = after(previous).run(tasks.recover.plan_recovery, to, destinations, timeline, cluster)
+    planned = after(previous).run(tasks.recover.plan_recovery, to, destinations, timeline, cluster, sessions)
     plan = planned.result
     approved_by = request_approval(plan)
     if approved_by is None:

@@ -18,16 +18,19 @@ from prefect.client.orchestration import get_client
 from prefect.client.schemas.objects import State
 from prefect.flow_engine import run_flow
 from prefect.states import AwaitingRetry, Scheduled
+from redis import Redis
 
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
 from tests.flows.drilled import open_small_platform, save_baseline
+from tests.support.setups.access_client import one_redis
 from tests.support.setups.drill import DrillPlatform
 from tests.support.setups.flow_runs import answered, artifact, environment, failed_tasks, upstream_tasks
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.backup.api import open_configured_catalogue
 from tiering.backup.mongo.take import take_mongo_backup
+from tiering.backup.redis.take import take_redis_backup
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.erasure.api import reapply_erasures
 from tiering.errors import LeaseHeld
@@ -264,3 +267,15 @@ def test_a_partial_outage_chooses_mongodb_only_if_it_is_empty(fresh_settings: Se
         urls = dict.fromkeys(("hot_mongo_url", "warm_mongo_url"), with_database(replacement, "trading"))
         Installation.configured(fresh_settings.model_copy(update=urls), tmp_path)
         assert choose().into == {"mongodb/main": "env:TIERING_HOT_MONGO_URL"}
+
+
+def test_a_recovery_of_redis_can_leave_sessions_out(fresh_settings: Settings, prefect: None, tmp_path: Path) -> None:
+    with one_redis("--repl-diskless-sync-delay", "0") as server, Redis(port=server.port) as redis:
+        site = Installation.configured(fresh_settings, tmp_path)
+        redis.mset({"session:ann": "logged out since", "other": "kept"})
+        with site.entered():
+            take_redis_backup(open_configured_catalogue()[1], server.url, "main", datetime.now(UTC))
+            redis.flushall()
+            run = partial(recover, into={"redis": server.url.get_secret_value()}, sessions=False, return_state=True)
+            assert answered(run, lambda phrase: phrase).is_completed()
+        assert redis.keys() == [b"other"]

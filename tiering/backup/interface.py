@@ -50,6 +50,7 @@ class RestoreRequest:
         backup_id: the backup to start from; by default the newest one that can reach the target.
         is_side_copy: the restored server will run beside the primary, and must not be archived in its place.
         holds_ttl: a restored MongoDB must not delete expired documents.
+        with_sessions: Redis gets the backup's sessions that it lacks, which undoes later logouts.
     """
 
     to: str
@@ -60,6 +61,7 @@ class RestoreRequest:
     progress: Progress = no_progress
     is_side_copy: bool = False
     holds_ttl: bool = False
+    with_sessions: bool = True
 
 
 @dataclass(frozen=True, slots=True)

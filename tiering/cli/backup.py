@@ -12,7 +12,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import backup_location, output
-from tiering.cli.common import Cluster, Json, actor, run_in_foreground
+from tiering.cli.common import Cluster, Json, Sessions, actor, run_in_foreground
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, StoreName
 from tiering.model.text import format_bytes, plural
 
@@ -309,6 +309,7 @@ def restore(
         str, typer.Option(help="A timeline from `tiering backups`. Default: the primary's at the target.")
     ] = "",
     cluster: Cluster = "",
+    sessions: Sessions = True,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Allow replacing data on the server.")] = False,
     holds_ttl: Annotated[bool, typer.Option("--hold-ttl", help="Stop TTL deletions on the server (mongodb).")] = False,
     abort: Annotated[bool, typer.Option("--abort", help="Undo an interrupted restore or recovery (mongodb).")] = False,
@@ -325,6 +326,7 @@ def restore(
         tiering restore --store mongodb --to latest --into env:RESTORE_URL
     """
     from tiering.backup import RestoreRequest, api
+    from tiering.model.recovery import SESSIONS_WARNING
     from tiering.settings import load_url
 
     _check_target(to)
@@ -334,13 +336,26 @@ def restore(
         raise typer.BadParameter("it applies only to postgresql", param_hint="--cluster")
     if (holds_ttl or abort) and store is not StoreName.MONGODB:
         raise typer.BadParameter("it applies only to mongodb", param_hint="--abort" if abort else "--hold-ttl")
+    if not sessions and store is not StoreName.REDIS:
+        raise typer.BadParameter("it applies only to redis", param_hint="--no-sessions")
+    if sessions and store is StoreName.REDIS:
+        output.note(f"Warning: {SESSIONS_WARNING}")
     destination = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
     if abort:
         summary = api.abort_mongo_restore(destination, datetime.now(UTC))
         output.emit({"aborted": store, "what": summary}, as_json, output.record_table("", {"result": summary}))
         return
     with output.progress(f"restoring {store}/{source}") as advance:
-        request = RestoreRequest(to, destination, datetime.now(UTC), overwrite, backup_id, advance, holds_ttl=holds_ttl)
+        request = RestoreRequest(
+            to,
+            destination,
+            datetime.now(UTC),
+            overwrite,
+            backup_id,
+            advance,
+            holds_ttl=holds_ttl,
+            with_sessions=sessions,
+        )
         summary = api.restore_store(store, source, request, timeline, cluster)
     table = output.record_table("restored", {"store": store, "result": summary})
     output.emit({"restored": store, "source": source, "to": to, "what": summary}, as_json, table)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from tiering.stores.opening import Stores
 
 Json = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
+Sessions = Annotated[bool, typer.Option(help="Restore the sessions of Redis, which undoes later logouts.")]
 Cluster = Annotated[
     str, typer.Option(metavar="<id>", help="A PostgreSQL cluster from `tiering backups`, if there are several.")
 ]

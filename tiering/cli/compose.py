@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, actor
+from tiering.cli.common import Cluster, Json, Sessions, actor
 from tiering.cli.recovery import Approve, Confirm, Target, Timeline, require_approval, show_outcome
 from tiering.model.backup import StoreName
 
@@ -21,6 +21,7 @@ def recover_compose(
     ] = None,
     timeline: Timeline = None,
     cluster: Cluster = "",
+    sessions: Sessions = True,
     approve: Approve = "",
     confirm: Confirm = "",
     abandon: Annotated[bool, typer.Option("--abandon", help="Give up an interrupted recovery.")] = False,
@@ -48,7 +49,7 @@ def recover_compose(
     elif abandon:
         outcome = recovery.abandon()
     else:
-        request = ComposeRequest(to, tuple(sorted(set(store or ()))), timeline, cluster)
+        request = ComposeRequest(to, tuple(sorted(set(store or ()))), timeline, cluster, sessions)
         plan = recovery.plan(request)
         if recovery.continues(request):
             output.note("continuing the interrupted recovery")

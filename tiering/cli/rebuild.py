@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, actor, parse_time_option
+from tiering.cli.common import Cluster, Json, Sessions, actor, parse_time_option
 from tiering.cli.embedded import DEFAULT_DIRECTORY, REDUNDANT_REPORTS, Directory, show_progress
 from tiering.cli.reconcile import reconciled_tables
 from tiering.cli.startup import describe_addresses, start_platform
@@ -28,6 +29,7 @@ def rebuild(
         int | None, typer.Option(help="The PostgreSQL timeline. Default: the primary's at the target.", min=1)
     ] = None,
     cluster: Cluster = "",
+    sessions: Sessions = True,
     start: Annotated[bool, typer.Option(help="Start Prefect, the schedules and the archivers at the end.")] = True,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the plan.")] = False,
     directory: Directory = DEFAULT_DIRECTORY,
@@ -46,11 +48,15 @@ def rebuild(
     """
     target = None if to == "latest" else parse_time_option(to, "--to")
     from tiering.erasure.api import reapply_erasures
+    from tiering.model.backup import StoreName
+    from tiering.model.recovery import SESSIONS_WARNING
     from tiering.recovery import open_machine, plan_rebuild, run_rebuild
 
     with show_progress(REDUNDANT_REPORTS) as report:
-        machine = open_machine(directory, report, timeline, cluster)
+        machine = replace(open_machine(directory, report, timeline, cluster), with_sessions=sessions)
         plan = plan_rebuild(machine, target)
+        if sessions and any(step.store is StoreName.REDIS for step in plan.steps):
+            output.note(f"Warning: {SESSIONS_WARNING}")
         if not dry_run:
             begin = partial(start_platform, directory, report) if start else None
             result = run_rebuild(machine, plan, actor(), reapply_erasures, begin)

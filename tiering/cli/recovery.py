@@ -11,7 +11,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, actor, parse_time_option, run_in_foreground
+from tiering.cli.common import Cluster, Json, Sessions, actor, parse_time_option, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
@@ -125,6 +125,7 @@ def recover(
     ] = None,
     timeline: Timeline = None,
     cluster: Cluster = "",
+    sessions: Sessions = True,
     approve: Approve = "",
     confirm: Confirm = "",
     finish: Annotated[bool, typer.Option("--finish", help="Finish a recovery after starting its servers.")] = False,
@@ -162,7 +163,7 @@ def recover(
         raise typer.BadParameter("give --to and --into, or --finish")
 
     destinations = dict(item.partition("=")[::2] for item in into)
-    plan = api.plan_recovery(to, destinations, timeline, cluster)
+    plan = api.plan_recovery(to, destinations, timeline, cluster, sessions)
     output.note(plan.markdown)
     require_approval(plan, approve, confirm)
     show_outcome(api.run_recovery(destinations, plan, approve, actor(), reapply_erasures), as_json)

@@ -14,6 +14,11 @@ from tiering.model.incident import Incident as Incident
 from tiering.model.incident import RegionIncident as RegionIncident
 from tiering.model.reconcile import Reconciled
 
+SESSIONS_WARNING = (
+    "restoring Redis brings back the backup's sessions, so logouts since the backup are undone. "
+    "To leave sessions out, use `--no-sessions`, or turn off `sessions` in Prefect."
+)
+
 
 class Recovery(StrEnum):
     """Whether a recovery restores all stores of a tier, or only those that failed."""

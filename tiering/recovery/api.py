@@ -233,10 +233,11 @@ def find_last_good_time(check: str) -> SearchResult:
 
 
 def plan_recovery(
-    to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = ""
+    to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = "", with_sessions: bool = True
 ) -> recover.RecoveryPlan:
     """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
     plan = recover.plan_recovery(_open_sources(), to, _resolve_destinations(into), timeline, cluster)
+    plan = replace(plan, with_sessions=with_sessions)
     if any(step.store is StoreName.POSTGRESQL for step in plan.steps):
         return replace(plan, warnings=(*plan.warnings, *load_platform().postgres_recovery_warnings(plan.at)))
     return plan

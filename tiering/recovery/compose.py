@@ -46,11 +46,13 @@ class ComposeRequest:
     stores: tuple[StoreName, ...] = ()
     timeline: int | None = None
     cluster: str = ""
+    with_sessions: bool = True
 
     def __str__(self) -> str:
         options = [("to", self.to), *(("store", store) for store in self.stores)]
         options += [("timeline", str(self.timeline or "")), ("cluster", self.cluster)]
-        return " ".join(f"--{name} '{value}'" for name, value in options if value)
+        text = " ".join(f"--{name} '{value}'" for name, value in options if value)
+        return text if self.with_sessions else f"{text} --no-sessions"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,14 +97,20 @@ class ComposeRecovery:
             sources = self._journal.pending
             # `latest` must stay the time of the stores that are restored. The lake alone has no such time.
             to = self._journal.at.isoformat() if sources != ("lake/main",) else "latest"
-            request = replace(request, to=to) if _POSTGRES in sources else ComposeRequest(to)
+            request = (
+                replace(request, to=to)
+                if _POSTGRES in sources
+                else ComposeRequest(to, with_sessions=request.with_sessions)
+            )
         else:
             sources = self._choose_sources(request.stores)
             self._require_pending_included(sources)
         if _POSTGRES in sources and not self._find_running():
             # A killed container leaves this file, whose process ID means nothing in another container.
             (self._data_dir / "postmaster.pid").unlink(missing_ok=True)
-        return api.plan_recovery(request.to, self._destinations(sources), request.timeline, request.cluster)
+        return api.plan_recovery(
+            request.to, self._destinations(sources), request.timeline, request.cluster, request.with_sessions
+        )
 
     def restore(self, request: ComposeRequest, plan: RecoveryPlan, approved_by: str) -> RecoveryOutcome:
         """Restore the stores of an approved plan.

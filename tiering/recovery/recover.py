@@ -19,7 +19,7 @@ from tiering.backup.api import backups_for_destination
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle import invalidate_cache
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Recovered, RecoveryOutcome, Window
+from tiering.model.recovery import SESSIONS_WARNING, Recovered, RecoveryOutcome, Window
 from tiering.model.text import TimeStyle, format_time, markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.recovery import finish, return_to_service
@@ -54,6 +54,7 @@ class RecoveryPlan:
     Attributes:
         is_latest: `at` was the latest recoverable time, and so differs from one plan to the next.
         is_side_copy: the restored servers will run beside the primary, and do not replace it.
+        with_sessions: as in `RestoreRequest`.
     """
 
     at: datetime
@@ -62,6 +63,7 @@ class RecoveryPlan:
     timeline: int | None = field(default=None, kw_only=True)
     is_latest: bool = field(default=False, kw_only=True)
     is_side_copy: bool = field(default=False, kw_only=True)
+    with_sessions: bool = field(default=True, kw_only=True)
 
     @property
     def moment(self) -> str:
@@ -98,6 +100,8 @@ class RecoveryPlan:
             for step in self.steps
         ]
         lines += [line for warning in self.warnings for line in ("", f"Warning: {warning}")]
+        if self.with_sessions and any(step.store is StoreName.REDIS for step in self.steps):
+            lines += ["", f"Warning: {SESSIONS_WARNING}"]
         if self.needs_approval:
             lines += ["", f"**Existing data will be overwritten.** To approve, write: `{self.phrase}`"]
         else:
@@ -242,7 +246,10 @@ class RecoveryRun:
         result = None
         try:
             self._require_postgres_recovered(source)
-            if self._plan.is_side_copy:
+            if backups.store is StoreName.REDIS:
+                request = RestoreRequest(at.isoformat(), place, at, self._is_approved)
+                result = backups.restore(replace(request, with_sessions=self._plan.with_sessions))
+            elif self._plan.is_side_copy:
                 request = RestoreRequest(at.isoformat(), place, at, self._is_approved, is_side_copy=True)
                 result = backups.restore(request)
             elif isinstance(backups, LakeBackups) and place == IN_PLACE and self._live and self._live.is_postgres_down:

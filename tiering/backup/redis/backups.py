@@ -85,10 +85,12 @@ class RedisBackups(StoreBackups):
             backup = snapshot_at(self.catalogue, self.source, parse_instant(request.to))
         keys = restore_keys(
             self.catalogue, backup, SecretStr(request.into), self.scratch_servers, is_approved=request.is_approved,
-            scratch=self.scratch_dir, progress=request.progress,
+            with_sessions=request.with_sessions, scratch=self.scratch_dir, progress=request.progress,
         )  # fmt: skip
         backup_time = format_time(snapshot_time(backup), TimeStyle.SECOND_UTC)
-        return RestoreResult(f"{plural(keys, 'key')} as of {backup_time}, from {backup.backup_id}; {_OMISSIONS}")
+        left_out = "cached values" if request.with_sessions else "cached values and sessions"
+        contents = f"{plural(keys, 'key')} as of {backup_time}, from {backup.backup_id}, without its {left_out}"
+        return RestoreResult(f"{contents}; {_OMISSIONS}")
 
     @override
     def describe_contents(self, place: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Restore Redis: load the snapshots into scratch servers, check them, and copy every key to the destination.
+"""Restore Redis: load the snapshots into scratch servers, check them, and copy their keys to the destination.
 
 Scratch servers are needed because Redis loads a snapshot only at startup, and then claims the slots of the keys in it.
 Copying with DUMP and RESTORE works for a running destination with any topology and any node names.
@@ -24,10 +24,12 @@ from tiering.backup.stores.redis.keys import (
     copy_keys,
     count_keys,
     database_number,
+    forget_erasures,
     list_used_databases,
     read_loaded_keys,
     with_database,
 )
+from tiering.backup.stores.redis.outdated import remove_outdated_keys
 from tiering.backup.stores.redis.undo import KeyUndoLog
 from tiering.errors import CorruptCopy, HeldError, StoreFull, TieringError, VerificationError
 from tiering.model.backup import Backup, StoredObject
@@ -106,11 +108,13 @@ def restore_keys(
     servers: Servers,
     *,
     is_approved: bool = False,
+    with_sessions: bool = True,
     scratch: Path | None = None,
     progress: Progress = no_progress,
 ) -> int:
-    """Copy every unexpired key of a backup into a running server or cluster, and return the resulting key count.
+    """Copy the unexpired keys of a backup into a running server or cluster, and return the resulting key count.
 
+    Cache entries are left out, and a session never replaces one that the destination has.
     After an error or Ctrl-C, the destination's keys get their earlier values back. After a crash, it can be run
     again with `is_approved`.
 
@@ -125,12 +129,17 @@ def restore_keys(
     # The backup is loaded and checked first, so that a damaged one never changes the destination.
     with open_loaded_backup(catalogue, backup, servers, scratch) as copy, _undone_on_error(into, scratch) as undo_log:
         sources = _choose_sources(copy, into)
+        expiring = sum(part.expiring for part in master_parts(backup))
+        # A backup from before the first erasure has no marker to replace the destination's.
+        forget_erasures(into)
         for number, url in enumerate(sources):
-            progress(copy_keys(url, into, before_write=undo_log.record), f"master {number}")
+            expiring -= remove_outdated_keys(url, into, with_sessions=with_sessions)
+            copied = copy_keys(url, into, before_write=undo_log.record, before_add=undo_log.record_added)
+            progress(copied, f"master {number}")
         keys_after = count_keys(into)
         source_keys = count_keys(sources[0])  # any node counts the keys of all masters
         # Keys keep expiring on both sides. Only those may be missing, and an empty destination must gain no others.
-        is_short = keys_after < source_keys - sum(part.expiring for part in master_parts(backup))
+        is_short = keys_after < source_keys - max(expiring, 0)
         if is_short or (not keys_before and keys_after > copy.keys):
             cause = f"found {plural(keys_after, 'key')} after copying {source_keys:,}"
             raise VerificationError("restore", backup.backup_id, cause)

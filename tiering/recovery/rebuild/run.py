@@ -289,7 +289,12 @@ class _RebuildRun:
         """
         to = LATEST if self.journal.plan.target is None else step.at.isoformat()
         return RestoreRequest(
-            to, into, datetime.now(UTC), is_approved=True, progress=self._progress_callback(step.name)
+            to,
+            into,
+            datetime.now(UTC),
+            is_approved=True,
+            progress=self._progress_callback(step.name),
+            with_sessions=self.machine.with_sessions,
         )
 
     def _record_step(self, step: RebuildStep, text: str) -> None:

@@ -70,6 +70,7 @@ class RebuildMachine:
         given: the external services, whose URLs are set in the environment.
         timeline: the PostgreSQL timeline to follow; by default the one that the primary was on at the target.
         cluster, cutoff: as in `RebuildPlan`.
+        with_sessions: as in `RestoreRequest`.
     """
 
     directory: Path
@@ -80,6 +81,7 @@ class RebuildMachine:
     timeline: int | None = None
     cluster: str = ""
     cutoff: datetime | None = None
+    with_sessions: bool = True
 
     @cached_property
     def restorable_catalogue(self) -> Catalogue:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
@@ -14,11 +14,13 @@ from redis.exceptions import ResponseError
 
 from tiering.backup.stores.redis.by_type import write_by_type
 from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
+from tiering.stores.redis.sessions import is_session_key
 from tiering.stores.redis.topology import own_node
 from tiering.stores.redis.urls import parse_redis_url
 
 BATCH = 512
 TIMEOUT_SECONDS = 30.0
+_ERASURE_MARKER = "tiering:erasures"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,17 +77,25 @@ def count_keys(url: SecretStr) -> int:
         )
 
 
+def forget_erasures(url: SecretStr) -> None:
+    """Delete the marker of the erasures that a Redis has seen (erasure/stores/redis.py), so that they are repeated."""
+    with map_redis_errors("write to", "Redis"), closing(connect_redis(url, TIMEOUT_SECONDS, retry=None)) as client:
+        client.unlink(_ERASURE_MARKER)
+
+
 def copy_keys(
     source: SecretStr,
     target: SecretStr,
     takes_dumps: bool = True,
     before_write: Callable[[Sequence[bytes]], None] = lambda _: None,
+    before_add: Callable[[Mapping[bytes, bytes]], None] = lambda _: None,
 ) -> int:
     """Copy every key of one server, with its TTL, to another server or cluster, and return the number copied.
 
     Existing keys with the same names are replaced. RESTORE verifies the checksum that DUMP adds to each value. If the
     target rejects the dump format, or with `takes_dumps=False`, values are written with type-specific commands.
-    `before_write` gets each batch of keys before it is written.
+    `before_write` gets each batch of keys before it is written. A session is only added, since its user may have just
+    logged in; `before_add` gets each batch of those, with their values.
     """
     count = 0
     cursor = 0
@@ -98,6 +108,8 @@ def copy_keys(
         version = _server_version(client)
         while True:
             cursor, keys = node.scan(cursor, count=BATCH)
+            sessions = _add_sessions(node, client, list(filter(is_session_key, keys)), before_add)
+            keys = [key for key in keys if key not in sessions]
             pipeline = node.pipeline(transaction=False)
             for key in keys:
                 pipeline.dump(key)
@@ -114,9 +126,29 @@ def copy_keys(
             if not takes_dumps:
                 for key, _, expiry in values:
                     write_by_type(node, client, key, expiry, version)
-            count += len(values)
+            count += len(values) + len(sessions)
             if cursor == 0:
                 return count
+
+
+def _add_sessions(
+    node: Any, client: Any, keys: Sequence[bytes], before_add: Callable[[Mapping[bytes, bytes]], None]
+) -> dict[bytes, bytes]:
+    """Write those of the keys that are strings, unless the target has them, and return them."""
+    reads = node.pipeline(transaction=False)
+    for key in keys:
+        reads.pexpiretime(key)  # first, so that a key that expires in between is not written without a TTL
+        reads.get(key)
+    replies = reads.execute(raise_on_error=False)
+    sessions = {}
+    writes = client.pipeline(transaction=False)
+    for key, expiry, value in zip(keys, replies[::2], replies[1::2], strict=True):
+        if isinstance(value, bytes):
+            sessions[key] = value
+            writes.set(key, value, nx=True, pxat=expiry if expiry > 0 else None)
+    before_add(sessions)
+    writes.execute()
+    return sessions
 
 
 def _restore_dumps(client: Any, values: Sequence[tuple[bytes, bytes, int]]) -> bool:

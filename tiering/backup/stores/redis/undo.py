@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import IO
 
 from pydantic import SecretStr
@@ -13,6 +13,7 @@ from tiering.backup.stores.redis.keys import TIMEOUT_SECONDS
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
 _NO_KEY = -2
+_DELETE_IF_EQUAL = "if redis.pcall('GET', KEYS[1]) == ARGV[1] then redis.call('UNLINK', KEYS[1]) end"
 _HEADER = struct.Struct("<QQq")
 """The lengths of a key and of its dump, which is empty for a missing key, and its TTL in milliseconds."""
 
@@ -25,6 +26,7 @@ class KeyUndoLog:
             self._client = connect_redis(url, TIMEOUT_SECONDS, decode_responses=False, retry=None)
         self._file = file
         self._batches: list[tuple[int, int, float]] = []
+        self._added_batches: list[tuple[int, int, float]] = []
 
     def close(self) -> None:
         """Close the connections."""
@@ -47,16 +49,26 @@ class KeyUndoLog:
                 self._file.writelines([_HEADER.pack(len(key), len(value), ttl_ms), key, value])
         self._batches.append((offset, len(ttls), time.monotonic()))
 
+    def record_added(self, strings: Mapping[bytes, bytes]) -> None:
+        """Save the strings that are about to be added. One that somebody else writes survives the undo."""
+        offset = self._file.tell()
+        for key, value in strings.items():
+            self._file.writelines([_HEADER.pack(len(key), len(value), _NO_KEY), key, value])
+        self._added_batches.append((offset, len(strings), time.monotonic()))
+
     def undo(self) -> None:
         """Give every recorded key its earlier value and expiry, or delete it if it had none."""
         with map_redis_errors("put back the replaced keys of", "Redis"):
             pipeline = self._client.pipeline(transaction=False)
             # New keys are deleted first, because the server may be out of memory.
-            for batch in self._read_batches():
+            for batch in self._read_batches(self._added_batches):
+                for key, value, _ in batch:
+                    self._client.eval(_DELETE_IF_EQUAL, 1, key, value)
+            for batch in self._read_batches(self._batches):
                 for key in (key for key, value, _ in batch if not value):
                     pipeline.delete(key)
                 pipeline.execute()
-            for batch in self._read_batches():
+            for batch in self._read_batches(self._batches):
                 for key, value, ttl_ms in batch:
                     if value:
                         pipeline.restore(key, ttl_ms, value, replace=True)
@@ -65,9 +77,9 @@ class KeyUndoLog:
                         pipeline.delete(key)
                 pipeline.execute()
 
-    def _read_batches(self) -> Iterator[list[tuple[bytes, bytes, int]]]:
+    def _read_batches(self, batches: list[tuple[int, int, float]]) -> Iterator[list[tuple[bytes, bytes, int]]]:
         """Yield the batches, newest first, with each key's remaining TTL in milliseconds, or 0 for no expiry."""
-        for offset, count, recorded_at in reversed(self._batches):
+        for offset, count, recorded_at in reversed(batches):
             self._file.seek(offset)
             batch = []
             elapsed_ms = int((time.monotonic() - recorded_at) * 1000)
