@@ -8,8 +8,7 @@ import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
-from tests.access.test_rented_redis import assert_caches
-from tests.support.setups.access_client import EASY, run
+from tests.support.setups.access_client import EASY, assert_caches, run
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tiering.access import open_access
 from tiering.embedded import Stack

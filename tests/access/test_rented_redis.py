@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import tempfile
 from contextlib import closing
@@ -12,7 +11,14 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.support.setups.access_client import client, configuration, installed, one_redis, run, until_values_are_taken
+from tests.support.setups.access_client import (
+    assert_caches,
+    client,
+    configuration,
+    installed,
+    one_redis,
+    run,
+)
 from tests.support.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, SESSION
@@ -51,16 +57,6 @@ def grant(server, rules, url=URL):
     server.flushall()
     server.execute_command("ACL", "SETUSER", "app", "reset", "on", ">geheim", *rules.split())
     return SecretStr(url.format(**server.config_get("port", "unixsocket")))
-
-
-async def assert_caches(access):
-    await access.put(SESSION.key("rented"), "token")
-    assert await access.get(SESSION.key("rented")) == "token"
-    await until_values_are_taken(access)
-    await access.write("user_configurations", [configuration("rented", v=1)])
-    while (answer := await access.look(PREFS.key("rented"))).source != "cache":
-        await asyncio.sleep(0.05)
-    assert answer.value == {"v": 1}
 
 
 async def open_and_assert_caches(settings):

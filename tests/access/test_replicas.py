@@ -7,7 +7,6 @@ import pytest
 from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
 
-from tests.query.test_replicas import paused, replica  # noqa: F401
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.wait import wait_until
@@ -19,9 +18,16 @@ _LAST_READ = """SELECT max(query_start) FROM pg_stat_activity
                 WHERE application_name = 'tiering-access' AND query LIKE '%is_stale%'"""
 
 
+@pytest.fixture(scope="module")
+def replica(stack):
+    stack.set_replicas(1)
+    yield stack.replicas.list_configured()[0]
+    stack.set_replicas(0)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("databases", ["fresh_settings", "fresh_two_database_settings"])
-def test_range_reads_reach_a_replica_only_while_it_is_current(databases, replica, request, tmp_path):  # noqa: F811
+def test_range_reads_reach_a_replica_only_while_it_is_current(databases, replica, request, tmp_path):
     settings = without_mongo(request.getfixturevalue(databases))
     site = FewDatasets.on(settings, tmp_path, "market_bars")
     site.add_bars(days_ago(20), 1)
@@ -59,8 +65,10 @@ def test_range_reads_reach_a_replica_only_while_it_is_current(databases, replica
 
         wait_until(lambda: site.sql("SELECT FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_lsn()"))
         assert takes_most_reads()
-        with paused(replica):
-            assert count_replica_reads() == 0
+        on_replica("SELECT pg_wal_replay_pause()")
+        wait_until(lambda: on_replica("SELECT pg_get_wal_replay_pause_state()") == "paused")
+        assert count_replica_reads() == 0
+        on_replica("SELECT pg_wal_replay_resume()")
         assert takes_most_reads()
 
         backend = on_replica("SELECT pid FROM pg_stat_activity WHERE application_name = 'tiering-access'")

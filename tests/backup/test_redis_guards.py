@@ -6,36 +6,20 @@ from datetime import UTC, datetime
 import pytest
 from redis import Redis
 
-from tests.support.setups.small_vault import empty_redis, open_catalogue
+from tests.backup.small_redis import back_up, restore
+from tests.support.setups.small_vault import empty_redis
 from tiering import errors
-from tiering.backup.interface import RestoreRequest
-from tiering.backup.redis.backups import RedisBackups
 from tiering.backup.redis.restore import _check_loaded_keys
-from tiering.backup.redis.take import master_parts, take_redis_backup
+from tiering.backup.redis.take import master_parts
 from tiering.model.backup import BackupState
 from tiering.model.hash_slots import SLOTS
 
 LAST_SLOT = SLOTS - 1
 
 
-def back_up(directory, url):
-    with Redis.from_url(url.get_secret_value()) as client:
-        client.config_set("repl-diskless-sync-delay", 0)
-        client.config_set("cluster-announce-ip", "127.0.0.1")  # a lone master does not know its address
-        for key in ("price", "volume"):
-            client.set(key, "older")
-    catalogue = open_catalogue(directory / "vault")
-    take_redis_backup(catalogue, url, "main", datetime.now(UTC))
-    return RedisBackups(catalogue)
-
-
 def with_master(backup, **changes):
     [master] = backup.facts["masters"]
     return replace(backup, facts={**backup.facts, "masters": [master | changes]})
-
-
-def restore(backups, url, **options):
-    backups.restore(RestoreRequest("latest", url.get_secret_value(), datetime.now(UTC), **options))
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from redis import Redis
 
-from tests.backup.test_redis_guards import back_up, restore
+from tests.backup.small_redis import back_up, restore
 from tests.support.setups.access_client import EASY, configuration, one_redis, run, until_values_are_taken
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tiering.access import PREFS, SESSION, open_access

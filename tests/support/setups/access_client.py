@@ -20,7 +20,7 @@ from redis.exceptions import RedisError
 
 from tests.support.setups.table_dataset import POLICIES, InstalledTable, open_world
 from tests.support.wait import eventually, finish, wait_until
-from tiering.access import Access, Budgets, open_access
+from tiering.access import PREFS, SESSION, Access, Budgets, open_access
 from tiering.embedded.binaries import find_redis_server
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
@@ -134,3 +134,13 @@ def client_environment(settings: Settings) -> dict[str, str]:
             text = value.get_secret_value() if isinstance(value, SecretStr) else str(value)
             environment[f"TIERING_{name.upper()}"] = text
     return environment
+
+
+async def assert_caches(access):
+    await access.put(SESSION.key("rented"), "token")
+    assert await access.get(SESSION.key("rented")) == "token"
+    await until_values_are_taken(access)
+    await access.write("user_configurations", [configuration("rented", v=1)])
+    while (answer := await access.look(PREFS.key("rented"))).source != "cache":
+        await asyncio.sleep(0.05)
+    assert answer.value == {"v": 1}
