@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
-from functools import partial
 from pathlib import Path
 
 from psycopg2.extensions import make_dsn
@@ -68,7 +67,9 @@ class ReplicaAddress:
     def url(self, primary_url: SecretStr) -> SecretStr:
         """Return its URL, with the login of the primary's, which may list several hosts and ask for a writable one."""
         first_url = next(iter(member_urls(primary_url).values()))
-        return part_of(first_url, partial(make_dsn, port=self.port, hostaddr=self.host, target_session_attrs="any"))
+        return part_of(
+            first_url, lambda dsn: make_dsn(dsn, port=self.port, hostaddr=self.host, target_session_attrs="any")
+        )
 
 
 def read_promotion_time(database: Postgres) -> datetime | None:
