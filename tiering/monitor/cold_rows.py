@@ -8,6 +8,7 @@ from functools import partial
 from tiering import errors
 from tiering.model import Dataset
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.monitor.stores.jit import list_roles_with_jit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import history_views, slices
 from tiering.stores.postgres.connection import execute
@@ -39,6 +40,15 @@ def check_cold_rows(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
             "FOR UPDATE locks nothing, and a correlated subquery reads the cold rows for each outer row"
         )
         yield limit(text, f"Point reporting roles at the schema {dataset.history_schema}: docs/guides/bi-tools.md.")
+        yield from _check_jit(stores, dataset)
+
+
+def _check_jit(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
+    """Report JIT compilation, which follows a plan's cost. That includes the slices that are pruned at run time."""
+    if roles := list_roles_with_jit(stores.warm.url, dataset.history_schema):
+        text = "JIT compilation is on for its readers, and can add seconds even to a query of one hot row"
+        statements = "; ".join(f"ALTER ROLE {role} SET jit = off" for role in roles)
+        yield DoctorRemark(history_views.view_name(dataset), "JIT", DoctorVerdict.LIMIT, text, f"Run `{statements}`.")
 
 
 def _check_service(stores: Stores, dataset: Dataset) -> DoctorRemark:

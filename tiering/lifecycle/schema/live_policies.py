@@ -129,26 +129,33 @@ def require_applicable_policies(stores: Stores, datasets: Sequence[Dataset]) -> 
         raise errors.SchemaMismatch("install", "history views", "; ".join(causes), POLICY_REMEDY)
 
 
+def policy_checks(
+    dataset: Dataset, security: RowSecurity, refused: Mapping[RowSecurityPolicy, str]
+) -> list[sql.Composable]:
+    """Return the conditions that raise if the view's policies are outdated, or cannot serve the current role."""
+    table = hot_regclass(dataset)
+    checks: list[sql.Composable] = [
+        sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
+    ]
+    for policy, cause in refused.items():
+        check = sql.SQL("CASE WHEN row_security_active({}) AND {} THEN live.deny({}, {}) ELSE true END")
+        checks.append(check.format(table, _role_condition(policy), sql.Literal(cause), sql.Literal(POLICY_REMEDY)))
+    return checks
+
+
 def visibility_condition(
     helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column], refused: Mapping[RowSecurityPolicy, str]
 ) -> sql.Composable:
     """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
-    table = hot_regclass(helpers.dataset)
-    is_current = sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
     if not security.is_enabled:
-        return is_current
-    checks = [is_current]
-    for policy, cause in refused.items():
-        check = sql.SQL("CASE WHEN row_security_active({}) AND {} THEN live.deny({}, {}) ELSE true END")
-        checks.append(check.format(table, _role_condition(policy), sql.Literal(cause), sql.Literal(POLICY_REMEDY)))
-
+        return sql.SQL("true")
     # As in PostgreSQL, a row must pass at least one permissive policy and every restrictive one.
     policies = [policy for policy in security.policies if policy not in refused]
     permissive = [_policy_condition(helpers, p, columns) for p in policies if p.is_permissive]
     restrictive = [_policy_condition(helpers, p, columns) for p in policies if not p.is_permissive]
     any_permissive = sql.SQL("({})").format(sql.SQL(" OR ").join(permissive or [sql.SQL("false")]))
-    return sql.SQL("{} AND CASE WHEN (SELECT row_security_active({})) THEN {} ELSE true END").format(
-        sql.SQL(" AND ").join(checks), table, sql.SQL(" AND ").join([any_permissive, *restrictive])
+    return sql.SQL("CASE WHEN (SELECT row_security_active({})) THEN {} ELSE true END").format(
+        hot_regclass(helpers.dataset), sql.SQL(" AND ").join([any_permissive, *restrictive])
     )
 
 

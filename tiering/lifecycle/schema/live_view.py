@@ -32,6 +32,7 @@ from tiering.lifecycle.schema.live_policies import (
     find_refused_policies,
     hot_regclass,
     hot_rows_query,
+    policy_checks,
     privilege_condition,
     visibility_condition,
 )
@@ -59,6 +60,14 @@ from tiering.stores.postgres.views import (
 from tiering.stores.warm.native import select_all
 
 log = logging.getLogger(__name__)
+
+_CHECKED_SELECT = """SELECT {values} FROM (SELECT * FROM ({union}) tiers WHERE (SELECT {checks})) {table}
+                     WHERE EXISTS (SELECT WHERE {table}.{time} IS NULL OR true) AND {is_visible}"""
+"""The checks are a subquery, so that they run once, and not for each partition or row.
+
+From version 16 on, the planner moves a view's WHERE into an enclosing LEFT JOIN, where it runs only if a row matches.
+It moves none out of a semijoin (`remove_useless_results_recurse`). The EXISTS is one, and leaves no trace in the plan.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,8 +212,10 @@ def _define_view(
     refused = find_refused_policies(stores, connection, dataset, security) if has_hot else {}
     if has_hot:
         condition = visibility_condition(helpers, security, columns, refused)
+        checks = [is_current, *policy_checks(dataset, security, refused)]
     else:
-        condition = bypass_only_condition(dataset.name, security)
+        condition = sql.SQL("true")
+        checks = [is_current, bypass_only_condition(dataset.name, security)]
 
     def build_union(*, within: bool = False, as_reader: bool = False) -> sql.Composable:
         parts = stores.warm_tables.all_rows_selects(dataset, columns, within=within) if in_warm else []
@@ -223,11 +234,13 @@ def _define_view(
         return live_columns.apply_clauses(sql.SQL(" UNION ALL ").join(parts), columns, collations)
 
     def build_select(union: sql.Composable, selected: Sequence[Column], *tests: sql.Composable) -> sql.Composed:
-        return sql.SQL("SELECT {} FROM ({}) {} WHERE {}").format(
-            sql.SQL(", ").join(_select_with_warning(dataset, column) for column in selected),
-            union,
-            sql.Identifier(dataset.hot_table.partition(".")[2]),
-            sql.SQL(" AND ").join([*tests, is_current, condition]),
+        return sql.SQL(_CHECKED_SELECT).format(
+            values=sql.SQL(", ").join(_select_with_warning(dataset, column) for column in selected),
+            union=union,
+            checks=sql.SQL(" AND ").join([*tests, *checks]),
+            table=sql.Identifier(dataset.hot_table.partition(".")[2]),
+            time=sql.Identifier(dataset.time_column),
+            is_visible=condition,
         )
 
     all_rows = build_select(build_union(), columns)
@@ -252,8 +265,8 @@ def _define_view(
 def _current_condition(
     stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], has_hot: bool
 ) -> sql.Composable:
-    """Return the condition that raises for an outdated snapshot or view, or a wrong setting. A subquery runs once."""
-    return sql.SQL("(SELECT (live.is_snapshot_latest() OR live.check_snapshot({}, {})) AND {} AND {} AND {})").format(
+    """Return the condition that raises for an outdated snapshot or view, or a wrong setting."""
+    return sql.SQL("(live.is_snapshot_latest() OR live.check_snapshot({}, {})) AND {} AND {} AND {}").format(
         hot_regclass(dataset) if has_hot else sql.NULL,
         sql.Literal(dataset.name),
         live_columns.unaltered_condition(connection, dataset, columns) if has_hot else sql.SQL("true"),

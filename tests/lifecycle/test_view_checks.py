@@ -1,0 +1,94 @@
+"""A view's checks run once for a statement, whatever the planner makes of it, and `doctor` names the cost of JIT."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from contextlib import closing
+
+import psycopg2
+import pytest
+
+from tests.support.servers.site_lake_service import SiteLakeService
+from tests.support.setups.few_datasets import without_mongo
+from tests.support.setups.installation import NOW, Installation
+from tests.support.tiered_bars import remarks, session
+
+pytestmark = pytest.mark.slow
+
+POLICY = """
+shop: {warm_to_cold: 9mo, retention: 100y}
+datasets:
+  orders: {class: shop, table: public.orders, time_column: at, key: [id], unit: 1y, cold_rows: read}
+  events: {class: shop, table: public.events, time_column: at, key: [id, at], unit: 1y, cold_rows: read}
+"""
+TABLES = f"""
+    CREATE TABLE orders (id int PRIMARY KEY, at timestamptz NOT NULL, qty int); CREATE INDEX ON orders (at);
+    CREATE TABLE events (LIKE orders, PRIMARY KEY (id, at)) PARTITION BY RANGE (at);
+    CREATE TABLE events_2024 PARTITION OF events FOR VALUES FROM ('2024-01-01Z') TO ('2025-01-01Z');
+    CREATE TABLE events_2026 PARTITION OF events FOR VALUES FROM ('2026-01-01Z') TO ('2027-01-01Z');
+    INSERT INTO orders SELECT n, (ARRAY['2024-01-05Z', '{NOW}'])[1 + n % 2]::timestamptz, n
+        FROM generate_series(1, 30) n;
+    INSERT INTO events TABLE orders;
+    CREATE TABLE keys AS SELECT generate_series(1, 30) n; ANALYZE"""
+STATEMENTS = (
+    "SELECT count(qty) FROM {} v",
+    "SELECT count(qty) FROM keys LEFT JOIN {} v ON id = n",
+    "SELECT count(qty) FROM keys LEFT JOIN {} v ON id = -n",
+    "SELECT count(qty) FROM {} v RIGHT JOIN keys ON id = -n",
+    "SELECT count(qty) FROM keys FULL JOIN {} v ON id = -n",
+    "SELECT count(qty) FROM keys a LEFT JOIN ({} v JOIN keys b ON id = b.n) ON id = -a.n",
+    "SELECT count(qty) FROM keys LEFT JOIN LATERAL (SELECT * FROM {} v WHERE id = -n) l ON true",
+    "SELECT count(*) FROM keys WHERE NOT EXISTS (SELECT FROM {} v WHERE id = -n)",
+    "SELECT (SELECT max(qty) FROM {} v WHERE id = n) FROM keys LIMIT 3",
+    "SELECT count(qty) FROM {} v WHERE at = '2020-01-01Z'",  # which is in no partition
+    "SELECT count(qty) FROM {} v WHERE at = now() - interval '1000 years'",
+)
+CALLS = """SELECT funcname, calls FROM pg_stat_xact_user_functions
+           WHERE funcname IN ('check_policies', 'digest_columns', 'require_lake_known')"""
+
+
+@pytest.fixture(scope="module")
+def site(module_settings, tmp_path_factory):
+    with closing(SiteLakeService()) as service:
+        settings = service.configure(without_mongo(module_settings))
+        site = Installation.configured(settings, tmp_path_factory.mktemp("site"))
+        (site.directory / "deployments" / "policies.yaml").write_text(POLICY)
+        site.sql(TABLES)
+        site.ok("install")
+        site.move("orders", "warm-to-cold")
+        service.start(site)
+        yield site
+
+
+@pytest.mark.parametrize("view", ["history.orders", "history.events"])
+@pytest.mark.parametrize("statement", STATEMENTS)
+def test_each_check_runs_once(site, view, statement):
+    with session(site, "SET track_functions = 'all'; BEGIN", statement.format(view)) as run:
+        assert dict(run(CALLS)) == {"check_policies": 1, "digest_columns": 1, "require_lake_known": 1}
+
+
+@pytest.mark.parametrize("view", ["history.orders", "live.orders", "live.orders_within('2026-01-01Z', 'infinity')"])
+def test_an_outer_join_that_matches_nothing_fails_on_an_outdated_view(site, view):
+    swap = "ALTER TABLE orders RENAME qty TO x; ALTER TABLE orders ADD qty int"
+    with session(site, f"BEGIN; {swap}") as run, pytest.raises(psycopg2.errors.DatatypeMismatch):
+        run(f"SELECT count(id) FROM keys LEFT JOIN {view} v ON qty = -n AND at > '2026-01-01Z'")
+
+
+def test_doctor_names_the_readers_with_jit_until_its_hint_is_followed(site):
+    """The embedded server has no JIT. With TIERING_SERVERS_PREFER_PATH, Debian's has."""
+    [(has_jit, database)] = site.sql("SELECT pg_jit_available(), current_database()")
+    assert ("jit = off" in remarks(site, "history.orders")) == has_jit
+    if not has_jit:
+        return
+    roles = [f'"Reader {number} {secrets.token_hex(6)}"' for number in range(3)]
+    for role in roles:
+        site.sql(f"CREATE ROLE {role}; ALTER ROLE {role} SET search_path = history, public")
+    try:
+        site.sql(f"ALTER ROLE {roles[1]} SET jit = off; ALTER ROLE {roles[2]} IN DATABASE {database} SET jit = on")
+        (hint,) = re.findall("`(ALTER ROLE .*)`", remarks(site, "history.orders"))
+        assert [role in hint for role in roles] == [True, False, True]
+        site.sql(hint)
+        assert "jit" not in remarks(site, "history.orders")
+    finally:
+        site.sql(f"DROP ROLE {', '.join(roles)}")
