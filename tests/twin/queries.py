@@ -14,10 +14,25 @@ from python_calamine import CalamineWorkbook
 from tests.history.world import time_of
 from tests.twin.columns import TYPES, listed, literal, quoted, stored
 from tests.twin.compare import as_numbers, require_same, types_of
-from tests.twin.operations import DAYS
+from tests.twin.operations import DAYS, SYMBOLS
 from tests.twin.pair import REFUSED, Reader, days_in
 
 SUFFIXES = ("csv", "tsv", "csv.gz", "json", "jsonl", "xlsx")
+
+_RECENT = (
+    "WHERE {until} ORDER BY {time} DESC NULLS LAST, {key} LIMIT {count}",
+    "WHERE symbol = {symbol} ORDER BY {time} DESC NULLS LAST, {key} LIMIT {count} OFFSET 2",
+    "WHERE {range} AND symbol IN (SELECT symbol FROM {table} AS t WHERE {other}) ORDER BY {key}",
+    "WHERE {range} ORDER BY {key} LIMIT (SELECT count(*) FROM {table} AS t WHERE {other})",
+)
+_BY_MAXIMUM = (
+    "WHERE {time} = (SELECT max({time}) FROM {table} AS t WHERE {until}) ORDER BY {key}",
+    "WHERE {range} AND {time} < (SELECT max({time}) FROM {table} AS t WHERE symbol = {symbol}) ORDER BY {key}",
+)
+_BY_DATE = (
+    "WHERE {time}::date {date} ORDER BY {key}",
+    "WHERE date_trunc('month', {time}) {date} ORDER BY {key}",
+)
 
 
 def compare_rows(pair, reader, begin, end, random):
@@ -62,6 +77,34 @@ def compare_order(pair, reader, begin, end, random):
     columns = {column: pair.columns[column] for column in pair.key}
     rows = pair.command("query", f"SELECT {listed(columns)} FROM {pair.name} {rest}")["rows"]
     require_same(f"{reader} differs", _parse(pair, columns, rows), _select(pair, columns, rest), detail=rest)
+
+
+def compare_recent(pair, reader, begin, end, random):
+    """Compare a statement that may skip units: for the newest rows, by a date, or with two mentions of the dataset."""
+    time = quoted(pair.time)
+    time_type = pair.columns[pair.time]
+    columns = {column: pair.columns[column] for column in pair.key}
+    statements = list(_RECENT)
+    if TYPES[time_type].has_extremes:
+        statements += _BY_MAXIMUM
+    if time_type.startswith(("date", "timestamp")):
+        statements += _BY_DATE
+    day = random.choice(DAYS)
+    template = random.choice(statements)
+    parts = {
+        "time": time,
+        "key": listed(pair.key),
+        "until": pair.as_sql(time_of(0), end, pair.choose_filter(random, is_for_sql=True)),
+        "range": _choose_condition(pair, begin, end, random),
+        "other": _choose_condition(pair, time_of(day), time_of(day + 1), random),
+        "symbol": literal(random.choice(SYMBOLS)),
+        "count": random.choice((1, 3, 8, 20)),
+        "date": f"{random.choice(('=', '=', '<', '<=', '>', '>='))} '{begin:%F}'",
+    }
+    rest = template.format(table=pair.name, **parts)
+    rows = pair.command("query", f"SELECT {listed(columns)} FROM {pair.name} {rest}")["rows"]
+    twins = _select(pair, columns, template.format(table=pair.typed_twin(), **parts))
+    require_same(f"{reader} differs", _parse(pair, columns, rows), twins, detail=rest)
 
 
 def compare_aggregates(pair, reader, begin, end, random):
@@ -129,6 +172,7 @@ def compare_iceberg(pair, reader, begin, end, random):
 READERS = {
     "query rows": Reader(compare_rows, (0.4, 0.8)),
     "query order": Reader(compare_order, (0.4, 0.8)),
+    "query recent": Reader(compare_recent, (0.6, 1.2)),
     "query aggregates": Reader(compare_aggregates, (0.4, 0.8)),
     "export": Reader(compare_export, (0.3, 0.6)),
     "iceberg": Reader(compare_iceberg, (0, 4)),

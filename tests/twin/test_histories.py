@@ -47,6 +47,24 @@ def test_the_postgres_engine_reads_and_deletes_every_type(servers):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "setup",
+    [
+        op.Table(2, "text", ("integer",), layout="partitions", time="date"),
+        op.Table(1, "text", ("integer",), layout="rows", time="uuid7"),
+        op.Collection(1),
+    ],
+)
+def test_queries_of_recent_rows_see_late_rows(setup, servers):
+    steps = [op.Write("upsert", day, tuple(op.SLOTS)[:8], seed=day) for day in (0, 1, 2, op.YOUNG_DAY)]
+    steps += [op.Move("hot-to-warm", 2), op.Move("warm-to-cold", 1)]
+    steps += [op.Write("upsert", day, (4, 5, 10), seed=9) for day in (0, 2)]
+    first_seed = choose_seed()
+    steps += [op.Read("query recent", number % 3, 2, first_seed + number) for number in range(16)]
+    assert check(op.History(setup, tuple(steps)), servers)["compared: query recent, cold"]
+
+
+@pytest.mark.slow
 def test_long_values_give_the_same_answers(servers):
     steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=day) for day in (0, 1, op.YOUNG_DAY)]
     steps += [op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0), op.Write("upsert", 0, tuple(op.SLOTS)[:2], seed=9)]

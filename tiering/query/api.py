@@ -68,8 +68,8 @@ def query(
 ) -> pa.Table:
     """Run or EXPLAIN one SELECT in which each dataset is a table. Timestamps without a zone are UTC.
 
-    If a dataset occurs once, WHERE conditions that compare a column with constants are pushed down to the stores, and
-    simple aggregates to PostgreSQL (scans.py). Everything else is evaluated after fetching.
+    Conditions that compare a column with constants are pushed down to the stores, and simple aggregates to PostgreSQL
+    (scans.py). A search for the newest rows stops early (cutoffs.py). Everything else is evaluated after fetching.
 
     With `now`, the query is recorded in the datasets' access counters at that time. Beyond `memory_limit`, DuckDB
     spills to the scratch directory. `may_use_replica` allows hot rows from a replica that has caught up; use it for
@@ -111,18 +111,19 @@ def query(
             source = sources[need.dataset]
             scan = replace(plan_scan(engine, source.dataset, select, need, source.columns), now=now, warn=warn)
             if is_piecewise:
-                scan = replace(scan, is_piecewise=True, summary=None)
+                scan = replace(scan, is_piecewise=True, summary=None, newest=None)
             planned_scans.append(scan)
             scans.append(scan.without_rows() if needs_no_rows else scan)
         prepared = prepare_statement(engine, stores, statement, select, scans, checks_dialect=is_ad_hoc)
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
-        fetch_scans(engine, stores, scans, progress, may_use_replica)
-        duck.lock_down(engine)  # until here, only the statement's constants have been evaluated
+        scans[:] = fetch_scans(engine, stores, scans, progress, may_use_replica)
+        duck.lock_down(engine)  # until here, only constants and plain conditions have been evaluated
         scan_needs = list(zip(scans, needs, strict=True))
         result = run_statement(engine, stores, prepared, scan_needs, warn, None if explain_mode else spool)
         if explain_mode:
-            result = describe_plan(stores, planned_scans, result if explain_mode is ExplainMode.ANALYZE else None)
+            described_scans = planned_scans if needs_no_rows else scans
+            result = describe_plan(stores, described_scans, result if explain_mode is ExplainMode.ANALYZE else None)
             if spool:
                 spool.fill(result.to_batches())
         return result

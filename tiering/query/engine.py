@@ -21,6 +21,7 @@ from tiering.policy import trading_names
 from tiering.policy.spans import EARLIEST
 from tiering.query import memory
 from tiering.query.plan.aggregates import AggregateSummary
+from tiering.query.plan.newest import NewestNeed
 from tiering.query.plan.syntax import Node
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import EXACT_FIELD_ID
@@ -99,6 +100,7 @@ class DatasetScan(ABC):
         summary: what can be fetched instead of the rows that pass all filters, and neither hide nor are hidden.
         is_piecewise: read each block range of a table in a snapshot of its own, and hide no older version.
         shows_exact: the statement names `_exact`.
+        newest: set if older rows cannot change the answer once enough newer ones are found.
     """
 
     dataset: Dataset
@@ -113,6 +115,7 @@ class DatasetScan(ABC):
     is_piecewise: bool = False
     row_filter: RowFilter | None = None
     shows_exact: bool = False
+    newest: NewestNeed | None = None
 
     @staticmethod
     @abstractmethod
@@ -122,7 +125,9 @@ class DatasetScan(ABC):
     def without_rows(self) -> DatasetScan:
         """Return a scan of the same columns that no row matches, and that counts as no access."""
         earliest_time = time_axis(self.dataset).filter_value(_BEFORE_ANY_ROW)
-        return replace(self, bounds=(BoundFilter(self.dataset.time_column, "<", (earliest_time,)),), now=None)
+        return replace(
+            self, bounds=(BoundFilter(self.dataset.time_column, "<", (earliest_time,)),), now=None, newest=None
+        )
 
     @property
     def pushed_bounds(self) -> tuple[BoundFilter, ...]:

@@ -66,6 +66,8 @@ def _describe_scan(stores: Stores, scan: DatasetScan) -> Iterator[str]:
         yield f"  Pushed down: {bound.column} {bound.operator} {' or '.join(map(str, bound.values))}"
     if scan.summary:
         yield "  Pushed down: the aggregates"
+    if scan.newest:
+        yield "  Pushed down: the newest rows first, so older units may be skipped"
     if scan.dataset.is_tiered:
         records = stores.ledger.units(scan.dataset.name, fingerprints=False)
         totals = Counter(record.tier for record in records)

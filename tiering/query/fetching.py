@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from typing import TypeVar
 
 from tiering import errors
 from tiering.lifecycle.integrity import require_reconciled_read
 from tiering.query import tables
+from tiering.query.cutoffs import has_enough_rows, iter_attempts
 from tiering.query.defaults import report_value_changes
 from tiering.query.engine import DatasetScan, Progress, single_threaded
 from tiering.query.kinds import TableScan
@@ -34,11 +36,31 @@ UnitBegins = dict[str, list[datetime]]
 
 def fetch_scans(
     engine: duck.Connection, stores: Stores, scans: Sequence[DatasetScan], progress: Progress, may_use_replica: bool
-) -> None:
-    """Make the rows of each scan available as a view, and count the accesses."""
-    tiered_scans = [scan for scan in scans if scan.dataset.is_tiered]
-    for scan in tiered_scans:
-        require_reconciled_read(stores, scan.dataset, scan.begin)
+) -> list[DatasetScan]:
+    """Make the rows of each scan available as a view, count the accesses, and return the scans with their cutoffs."""
+    scans = [replace(scan, warn=cache(scan.warn)) for scan in scans]  # a repeated fetch would repeat its warnings
+    attempts = [iter_attempts(stores, scan, may_use_replica) for scan in scans]
+    current = [next(attempt) for attempt in attempts]
+    while True:
+        # All tables are read again, because the answer must come from one snapshot.
+        begins = _fetch_once(engine, stores, current, progress, may_use_replica)
+        short_positions = [position for position, scan in enumerate(current) if not has_enough_rows(engine, scan)]
+        if not short_positions:
+            break
+        for position in short_positions:
+            current[position] = next(attempts[position])
+    for scan in current:
+        if scan.dataset.is_tiered:
+            count_access(stores, scan, begins[scan.dataset.name])
+    return current
+
+
+def _fetch_once(
+    engine: duck.Connection, stores: Stores, scans: Sequence[DatasetScan], progress: Progress, may_use_replica: bool
+) -> UnitBegins:
+    for scan in scans:
+        if scan.dataset.is_tiered:
+            require_reconciled_read(stores, scan.dataset, scan.begin)
     begins: UnitBegins = {}
     if table_scans := [scan for scan in scans if isinstance(scan, TableScan)]:
         if may_use_replica:
@@ -50,8 +72,7 @@ def fetch_scans(
     for scan in scans:
         if not isinstance(scan, TableScan):
             begins |= retry_after_moves(scan.dataset.name, partial(_fetch_documents, engine, stores, scan, progress))
-    for scan in tiered_scans:
-        count_access(stores, scan, begins[scan.dataset.name])
+    return begins
 
 
 def count_access(stores: Stores, scan: DatasetScan, begins: Sequence[datetime]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from decimal import Decimal
@@ -12,9 +12,11 @@ from typing import Any
 
 from tiering import errors
 from tiering.model import Column, Dataset, Form, Kind
+from tiering.model.time_axis import DATED_RANGE
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan, quote_literal
 from tiering.query.kinds import scan_class_of
+from tiering.query.plan.newest import find_newest_need
 from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
 from tiering.stores.bson import decimals
@@ -24,6 +26,9 @@ _CONSTANTS_AT_ONCE = 500
 _NUMBERS = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.DECIMAL)
 _TRUNCATING_KINDS = (Kind.TIMESTAMP, Kind.DATE)
 """The cast of a constant to these can drop a part of it, so their bounds may let more rows pass than the query does."""
+_CALENDAR_KINDS = (Kind.TIMESTAMPTZ, *_TRUNCATING_KINDS)
+_ORDERED_TIME_KINDS = (*_CALENDAR_KINDS, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.UUID)
+"""The time columns that every store sorts alike. Text follows its collation."""
 
 
 def plan_scan(
@@ -39,9 +44,8 @@ def plan_scan(
     scan_columns = tuple(c for c in columns if c.name in used_names or c.name in dataset.key)
     # The rows in which a column's value is unknown must be seen, to warn of them.
     kinds = {c.name: c.kind for c in columns if not c.unknown_until}
-    filters = [condition for condition in need.filters if condition.column in kinds]
-    evaluate = _evaluate_document_filter if dataset.form is Form.DOCUMENTS else _evaluate_filter
-    bounds = [bound for condition in filters if (bound := evaluate(engine, condition, kinds[condition.column]))]
+    bounds_by_use = [list(_evaluate_filters(engine, dataset, use.filters, kinds)) for use in need.uses]
+    bounds = bounds_by_use[0] if len(need.uses) == 1 else list(_enclose_bounds(bounds_by_use))
     scan = scan_class_of(dataset)(
         dataset,
         scan_columns,
@@ -51,8 +55,13 @@ def plan_scan(
         only_for_identity=frozenset(dataset.key) - used_names,
         value_bounds=tuple(bound for bound in bounds if bound.column not in dataset.key),
     )
+    if dataset.is_tiered and kinds.get(dataset.time_column) in _ORDERED_TIME_KINDS:
+        begins = [replace(scan, bounds=tuple(use_bounds)).begin for use_bounds in bounds_by_use]
+        newest = find_newest_need(select, need.uses, begins, dataset.time_column, scan.postgres_text_columns)
+        scan = replace(scan, newest=newest)
     is_plain = all(c.kind is not Kind.EXACT_TEXT and not c.unknown_until for c in scan.visible_columns)
-    if need.wants_exact or not is_plain:
+    is_widened = len(need.uses) > 1 or any(condition.days_after for condition in need.uses[0].filters)
+    if need.wants_exact or not is_plain or is_widened:
         return scan
     summary = scan.find_summary(select)
     if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATING_KINDS for bound in bounds):
@@ -60,10 +69,72 @@ def plan_scan(
     return scan
 
 
+def _enclose_bounds(bounds_by_use: Sequence[Sequence[BoundFilter]]) -> Iterator[BoundFilter]:
+    """Yield bounds that a row passes if it passes all those of any one use."""
+    for column in dict.fromkeys(bound.column for bound in bounds_by_use[0]):
+        if lists := _select_bounds(bounds_by_use, column, ("=",)):
+            yield BoundFilter(column, "=", tuple(sorted({value for bounds in lists for value in bounds[0].values})))
+            continue
+        if lower := _select_bounds(bounds_by_use, column, ("=", ">", ">=")):
+            yield BoundFilter(column, ">=", (min(map(_lower_limit, lower)),))
+        if upper := _select_bounds(bounds_by_use, column, ("=", "<", "<=")):
+            limit, is_included = max(map(_upper_limit, upper))
+            yield BoundFilter(column, "<=" if is_included else "<", (limit,))
+
+
+def _select_bounds(
+    bounds_by_use: Sequence[Sequence[BoundFilter]], column: str, operators: Sequence[str]
+) -> list[list[BoundFilter]]:
+    """Return each use's bounds on a column with these operators; nothing if a use has none."""
+    selected = []
+    for bounds in bounds_by_use:
+        selected.append([bound for bound in bounds if bound.column == column and bound.operator in operators])
+    return selected if all(selected) else []
+
+
+def _lower_limit(bounds: Sequence[BoundFilter]) -> Any:
+    return max(bound.extremes[0] for bound in bounds)
+
+
+def _upper_limit(bounds: Sequence[BoundFilter]) -> tuple[Any, bool]:
+    return min((bound.extremes[1], bound.operator != "<") for bound in bounds)
+
+
+def _evaluate_filters(
+    engine: duck.Connection, dataset: Dataset, filters: Sequence[ColumnFilter], kinds: Mapping[str, Kind]
+) -> Iterator[BoundFilter]:
+    evaluate = _evaluate_document_filter if dataset.form is Form.DOCUMENTS else _evaluate_filter
+    for condition in filters:
+        kind = kinds.get(condition.column)
+        if not condition.days_after:
+            if kind and (bound := evaluate(engine, condition, kind)):
+                yield bound
+        elif kind in _CALENDAR_KINDS and condition.column == dataset.time_column:
+            yield from _evaluate_date_filter(engine, condition)
+
+
+def _evaluate_date_filter(engine: duck.Connection, condition: ColumnFilter) -> Iterator[BoundFilter]:
+    """Yield a range of whole days with all times that pass a condition on their date."""
+    days = []
+    # A text with an offset can fall on another day as a date than as an instant, and DuckDB may read it as either.
+    for kind in (Kind.DATE, Kind.TIMESTAMPTZ):
+        if (bound := _evaluate_filter(engine, condition, kind)) is None:
+            return
+        days += [at.replace(hour=0, minute=0, second=0, microsecond=0) for at in bound.extremes]
+    before = timedelta(days=condition.days_before)
+    after = timedelta(days=condition.days_after, microseconds=-1)
+    if min(days) < DATED_RANGE[0] + before or max(days) >= DATED_RANGE[1] - after:
+        return
+    if condition.operator in ("=", ">", ">="):
+        yield BoundFilter(condition.column, ">=", (min(days) - before,))
+    if condition.operator in ("=", "<", "<="):
+        yield BoundFilter(condition.column, "<=", (max(days) + after,))
+
+
 def _evaluate_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
     """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
     values: list[Any] = []
-    is_time = kind in (Kind.TIMESTAMPTZ, *_TRUNCATING_KINDS)
+    is_time = kind in _CALENDAR_KINDS
     if is_time:
         form = f"epoch_us(CAST(({{}}) AS {kind}))"
     elif kind is Kind.UUID:

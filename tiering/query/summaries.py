@@ -11,7 +11,7 @@ from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Kind
 from tiering.query.engine import DatasetScan, Progress, quote_identifier
-from tiering.query.plan.aggregates import AggregateSummary, combine_partial_aggregates
+from tiering.query.plan.aggregates import AggregateSummary, ColumnAggregate, combine_partial_aggregates
 from tiering.query.plan.syntax import Node
 from tiering.query.staging import fill_table
 from tiering.query.stores import duck
@@ -77,6 +77,14 @@ def rewrite_over_summaries(engine: duck.Connection, select: Node, scan: DatasetS
     source: Node = duck.parse_sql(engine, f"FROM ({' UNION ALL '.join(parts)})")["statements"][0]["node"]["from_table"]
     source["subquery"]["node"]["left"].update(from_table=select["from_table"], where_clause=select["where_clause"])
     return combine_partial_aggregates(select, summary, source, partial(duck.expression_text, engine))
+
+
+def select_latest_times(scan: DatasetScan) -> str:
+    """Return the SELECT of PostgreSQL's results for `max` of the time, which the scan's summary must have."""
+    assert scan.summary, "only then are there results"
+    time = next(column for column in scan.columns if column.name == scan.dataset.time_column)
+    result = scan.summary.result_column(ColumnAggregate("max", time))
+    return f"SELECT {quote_identifier(result.name)} FROM {_summary_table(scan)}"
 
 
 def _summary_table(scan: DatasetScan) -> str:

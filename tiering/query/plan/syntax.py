@@ -6,8 +6,8 @@ the whole query, so any construct that is not understood safely means "fetch eve
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tiering.errors import PermanentError
@@ -32,6 +32,8 @@ _IMMUTABLE_FUNCTIONS = (
     "to_years", "to_months", "to_weeks", "to_days", "to_hours", "to_minutes", "to_seconds", "trunc", "date_trunc",
     "to_timestamp", "make_date", "make_timestamp", "make_timestamptz", "timezone", "*", "/",
 )  # fmt: skip
+_TRUNCATED_DAYS = {"minute": 1, "hour": 1, "day": 1, "week": 7, "month": 31, "quarter": 92, "year": 366}
+"""The most calendar days that have the same result of `date_trunc`."""
 _TABLE_READERS = ("query_table", "histogram", "histogram_values")
 """The table functions that take a table's name."""
 
@@ -57,21 +59,63 @@ class BadQuery(PermanentError):
 class ColumnFilter:
     """A condition `column operator value` that every result row satisfies. The values are constant expressions.
 
-    Several values mean IN, and the operator is then `=`.
+    Several values mean IN, and the operator is then `=`. If `days_after` is not 0, the condition is on the column's
+    date: a time that has a value lies from `days_before` before the start of that value's day to `days_after` after it.
     """
 
     column: str
     operator: str
     values: tuple[Node, ...] = field(compare=False)
+    days_before: int = 0
+    days_after: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class TableUse:
+    """One mention of a dataset.
+
+    Attributes:
+        select: the SELECT that has it alone or in ordinary joins; None if no condition can be pushed down to it.
+        conditions: those that each of its rows must pass to affect that SELECT.
+        merged_names: the names that a JOIN … USING may give to another table's column.
+    """
+
+    table: Node
+    columns: Sequence[str]
+    select: Node | None = None
+    conditions: tuple[Node, ...] = ()
+    merged_names: frozenset[str] = frozenset()
+    filters: tuple[ColumnFilter, ...] = ()
+
+    @property
+    def alias(self) -> str:
+        """The name that qualifies its columns."""
+        return str(self.table["alias"] or self.table["table_name"]).lower()
+
+    @property
+    def names(self) -> list[str]:
+        """The columns' names in the statement."""
+        aliases = self.table["column_name_alias"]
+        return [name.lower() for name in (*aliases, *self.columns[len(aliases) :])]
+
+    def column_of(self, node: Node) -> str | None:
+        """Return the dataset's column that an expression of a condition is, if it is one."""
+        if node.get("class") != "COLUMN_REF":
+            return None
+        path = [str(part).lower() for part in node["column_names"]]
+        # In WHERE a column wins over an alias, and a name that two tables have is an error unless a join merges them.
+        is_own_column = path[:-1] == [self.alias] or (len(path) == 1 and path[0] not in self.merged_names)
+        matches = [column for column, name in zip(self.columns, self.names, strict=False) if name == path[-1]]
+        return matches[0] if is_own_column and len(matches) == 1 else None
 
 
 @dataclass(frozen=True, slots=True)
 class DatasetNeed:
-    """The columns and filters that a query uses on one dataset."""
+    """The columns that a query uses of one dataset, and each place where it names it."""
 
     dataset: str
     columns: tuple[str, ...]
-    filters: tuple[ColumnFilter, ...]
+    uses: tuple[TableUse, ...]
     wants_exact: bool
 
 
@@ -117,6 +161,7 @@ def find_dataset_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) ->
         node.get("function", {}).get("function_name") in _TABLE_READERS for node in walk_tree(select)
     )
     hidden_keywords = _defined_names(select, columns_of).intersection(_NOW_KEYWORDS)
+    selects = [node for node in walk_tree(select) if node.get("type") == "SELECT_NODE" and not has_table_reader]
     needs = []
     for dataset, columns in columns_of.items():
         references = [node for node in tables if node["table_name"].lower() == dataset and is_view_reference(node)]
@@ -125,14 +170,8 @@ def find_dataset_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) ->
             if not _needs_all_columns(select, references, columns):
                 renamed_count = max(len(node["column_name_alias"]) for node in references)
                 used_columns = [*columns[:renamed_count], *(c for c in columns[renamed_count:] if c.lower() in words)]
-            filters: tuple[ColumnFilter, ...] = ()
-            if len(references) == 1 and not has_table_reader:
-                filters = tuple(
-                    condition
-                    for condition in _pushdown_filters(select, references[0], columns)
-                    if hidden_keywords.isdisjoint(_iter_strings(list(condition.values)))
-                )
-            needs.append(DatasetNeed(dataset, tuple(used_columns), filters, EXACT_COLUMN in words))
+            uses = tuple(_describe_use(selects, table, columns, hidden_keywords) for table in references)
+            needs.append(DatasetNeed(dataset, tuple(used_columns), uses, EXACT_COLUMN in words))
     return needs
 
 
@@ -171,43 +210,42 @@ def _needs_all_columns(select: Node, references: Sequence[Node], columns: Sequen
     return False
 
 
-def _pushdown_filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[ColumnFilter]:
-    """Yield the filters on a table that occurs once, from the WHERE clause of its own SELECT."""
-    own_select = next(
-        (n for n in walk_tree(select) if n.get("type") == "SELECT_NODE" and _can_push_down(n["from_table"], table)),
-        None,
-    )
-    if own_select is None or not own_select.get("where_clause") or table["sample"]:
-        return
-    joins = walk_tree(own_select["from_table"])
-    merged_names = {name.lower() for join in joins for name in join.get("using_columns", ())}
-    has_natural_join = any(join.get("ref_type") == "NATURAL" for join in walk_tree(own_select["from_table"]))
-    names = [name.lower() for name in (*table["column_name_alias"], *columns[len(table["column_name_alias"]) :])]
-    alias = str(table["alias"] or table["table_name"]).lower()
-
-    def column_of(node: Node) -> str | None:
-        if node.get("class") != "COLUMN_REF":
-            return None
-        path = [str(part).lower() for part in node["column_names"]]
-        # In WHERE a column wins over an alias, and a name that two tables have is an error unless a join merges them.
-        is_own_column = path[:-1] == [alias] or (
-            len(path) == 1 and path[0] not in merged_names and not has_natural_join
-        )
-        matches = [column for column, name in zip(columns, names, strict=False) if name == path[-1]]
-        return matches[0] if is_own_column and len(matches) == 1 else None
-
-    for condition in _conjuncts(own_select["where_clause"]):
-        yield from _filters_of(condition, column_of)
+def _describe_use(selects: Sequence[Node], table: Node, columns: Sequence[str], hidden_keywords: set[str]) -> TableUse:
+    """Find a table's own SELECT, and the filters in its WHERE and ON clauses."""
+    use = TableUse(table, columns)
+    select = next((node for node in selects if _find_joins(node["from_table"], table) is not None), None)
+    if select is None or table["sample"] or select["sample"]:
+        return use
+    joins = _find_joins(select["from_table"], table) or []
+    clauses = [select["where_clause"]]
+    for join, side in joins:
+        # An outer join keeps the rows of its own side that fail its condition.
+        if join["join_type"] == "INNER" or (join["join_type"], side) in (("LEFT", "right"), ("RIGHT", "left")):
+            clauses.append(join["condition"])
+    # A merged column has the value of the left side, unless the join keeps unmatched rows of the right one.
+    own_joins = {id(join) for join, side in joins if side == "left" and join["join_type"] in ("INNER", "LEFT")}
+    merged_names: set[str] = set()
+    for join in walk_tree(select["from_table"]):
+        if join.get("ref_type") == "NATURAL":
+            merged_names.update(use.names)
+        elif id(join) not in own_joins:
+            merged_names.update(name.lower() for name in join.get("using_columns", ()))
+    conditions = tuple(condition for clause in filter(None, clauses) for condition in _conjuncts(clause))
+    use = replace(use, select=select, conditions=conditions, merged_names=frozenset(merged_names))
+    filters = [column_filter for condition in conditions for column_filter in _filters_of(condition, use.column_of)]
+    return replace(use, filters=tuple(f for f in filters if hidden_keywords.isdisjoint(_iter_strings(list(f.values)))))
 
 
-def _can_push_down(source: Node, table: Node) -> bool:
-    """Return whether a WHERE can be pushed down to a table in this FROM: it is alone or in ordinary joins."""
+def _find_joins(source: Node, table: Node) -> list[tuple[Node, str]] | None:
+    """Return the joins above a table in a FROM, each with the table's side; None unless all are ordinary ones."""
     if source is table:
-        return True
+        return []
     is_join = source.get("type") == "JOIN" and source.get("join_type") in _JOINS
-    if not is_join or source.get("ref_type") not in ("REGULAR", "CROSS"):
-        return False
-    return _can_push_down(source["left"], table) or _can_push_down(source["right"], table)
+    if is_join and source.get("ref_type") in ("REGULAR", "CROSS"):
+        for side in ("left", "right"):
+            if (joins := _find_joins(source[side], table)) is not None:
+                return [*joins, (source, side)]
+    return None
 
 
 def _conjuncts(condition: Node) -> Iterator[Node]:
@@ -218,34 +256,48 @@ def _conjuncts(condition: Node) -> Iterator[Node]:
         yield condition
 
 
-def _filters_of(condition: Node, column_of: Any) -> Iterator[ColumnFilter]:
+def split_comparison(condition: Node) -> Iterator[tuple[Node, str, tuple[Node, ...]]]:
+    """Yield each `operand, operator, values` that follows from a comparison, a BETWEEN or an IN."""
     kind = condition.get("type")
     if kind in _OPERATORS:
-        operator = _OPERATORS[kind]
-        left = condition["left"]
-        right = condition["right"]
-        if column_of(left) is None:
-            left, right = right, left
-            operator = _MIRRORED_OPERATORS[operator]
-        yield from _comparison_filter(column_of(left), operator, right)
+        yield condition["left"], _OPERATORS[kind], (condition["right"],)
+        yield condition["right"], _MIRRORED_OPERATORS[_OPERATORS[kind]], (condition["left"],)
     elif kind == "COMPARE_BETWEEN":
-        column = column_of(condition["input"])
-        yield from _comparison_filter(column, ">=", condition["lower"])
-        yield from _comparison_filter(column, "<=", condition["upper"])
-    elif kind == "COMPARE_IN":
-        column = column_of(condition["children"][0])
-        values = condition["children"][1:]
-        if column and values and all(_is_constant(value) for value in values):
-            yield ColumnFilter(column, "=", tuple(values))
+        yield condition["input"], ">=", (condition["lower"],)
+        yield condition["input"], "<=", (condition["upper"],)
+    elif kind == "COMPARE_IN" and condition["children"][1:]:
+        yield condition["children"][0], "=", tuple(condition["children"][1:])
 
 
-def _comparison_filter(column: str | None, operator: str, value: Node) -> Iterator[ColumnFilter]:
-    # The pushdown evaluates now() slightly before the query does, which is safe only for a lower bound.
-    if column and _is_constant(value, with_now=operator in (">", ">=")):
-        yield ColumnFilter(column, operator, (value,))
+def _filters_of(condition: Node, column_of: Callable[[Node], str | None]) -> Iterator[ColumnFilter]:
+    for operand, operator, values in split_comparison(condition):
+        time, days_before, days_after = _unwrap_date(operand)
+        if (column := column_of(time)) is None:
+            continue
+        # The pushdown evaluates now() slightly before the query does, which is safe only for a lower bound.
+        if all(is_constant(value, with_now=operator in (">", ">=")) for value in values):
+            yield ColumnFilter(column, operator, values, days_before, days_after)
+        elif operator == "=" and all(is_constant(value, with_now=True) for value in values):
+            yield ColumnFilter(column, ">=", values, days_before, days_after or 1)
 
 
-def _is_constant(node: Node, with_now: bool = False) -> bool:
+def _unwrap_date(node: Node) -> tuple[Node, int, int]:
+    """Return the time of which an expression is the date, with the days of `ColumnFilter`; else itself, with none."""
+    if node.get("class") == "CAST" and node["cast_type"]["id"] == "DATE":
+        time, days_before, days_after = _unwrap_date(node["child"])
+        return time, days_before, max(days_after, 1)
+    children = node.get("children", ())
+    if len(children) == 2 and children[0]["class"] == "CONSTANT":
+        text = str(children[0]["value"].get("value")).lower()
+        if node.get("function_name") == "date_trunc" and text in _TRUNCATED_DAYS:
+            time, days_before, days_after = _unwrap_date(children[1])
+            return time, days_before, max(days_after, 1) + _TRUNCATED_DAYS[text] - 1
+        if node.get("function_name") == "timezone" and children[0]["value"]["type"]["id"] == "VARCHAR":
+            return children[1], 1, 2  # AT TIME ZONE shifts a time by less than a day
+    return node, 0, 0
+
+
+def is_constant(node: Node, with_now: bool = False) -> bool:
     """Return whether an expression is constant or, `with_now`, never decreases over time. A subquery is neither."""
     kind = node.get("class")
     if kind == "CONSTANT":
@@ -256,7 +308,7 @@ def _is_constant(node: Node, with_now: bool = False) -> bool:
     if kind == "COLUMN_REF":
         return with_now and ".".join(node["column_names"]).lower() in _NOW_KEYWORDS
     if kind == "CAST":
-        return _is_constant(node["child"], with_now)
+        return is_constant(node["child"], with_now)
     if kind != "FUNCTION":
         return False
     name = node["function_name"]
@@ -264,9 +316,9 @@ def _is_constant(node: Node, with_now: bool = False) -> bool:
     if name in _NOW_FUNCTIONS:
         return with_now and not children
     if name in _ARITHMETIC and len(children) == 2:
-        return _is_constant(children[0], with_now) and _is_constant(children[1], with_now and name == "+")
+        return is_constant(children[0], with_now) and is_constant(children[1], with_now and name == "+")
     return name in _IMMUTABLE_FUNCTIONS and all(
-        _is_constant(child, with_now and name == "date_trunc") for child in children
+        is_constant(child, with_now and name == "date_trunc") for child in children
     )
 
 
