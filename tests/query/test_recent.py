@@ -81,6 +81,7 @@ LOOKALIKES = (
     "SELECT count(*) FROM bars a LEFT JOIN bars b ON a.ts > '2024-03-05' AND b.ts > '2024-03-05'",
     "SELECT count(*) FROM bars a FULL JOIN bars b ON a.ts = b.ts AND a.ts > '2024-03-05' AND b.ts > '2024-03-05'",
     "SELECT count(*) FROM bars WHERE ts::date = '2024-03-07' OR qty = 1",
+    "SELECT EXISTS (SELECT DISTINCT * FROM bars OFFSET 20)",
 )
 
 
@@ -130,6 +131,11 @@ def test_the_newest_row_is_the_only_one_that_is_fetched(stores, twin):
 def test_explain_analyze_counts_the_units_that_were_read(stores):
     lines = query(stores, "EXPLAIN ANALYZE SELECT max(ts) FROM bars WHERE symbol = 'S5' AND qty = 0")[0].to_pylist()
     assert "  Units: 1 of 1 warm, 0 of 3 cold" in lines
+
+
+def test_a_star_in_exists_fetches_no_column(stores):
+    lines = query(stores, "EXPLAIN SELECT EXISTS (SELECT * FROM bars WHERE qty = 1)")[0].to_pylist()
+    assert lines[0] == "Fetch bars: qty"
 
 
 def test_every_macro_that_changes_the_number_of_rows_is_known(twin):

@@ -326,11 +326,16 @@ def fill_superseded(
 
 
 def define_view(
-    engine: duck.Connection, scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults | None = None
+    engine: duck.Connection,
+    scan: DatasetScan,
+    files: Sequence[str],
+    defaults: ColumnDefaults | None = None,
+    *,
+    has_newer_versions: bool = True,
 ) -> None:
     """Define the dataset as a view: late rows win over sealed ones, both win over warm and cold ones.
 
-    `files` and `defaults` come from `lake.open_files`.
+    `files` and `defaults` come from `lake.open_files`. Empty places are left out, so define it again after a fill.
     """
     name = scan.dataset.name
     select_list = ", ".join(quote_identifier(c.name) for c in scan.columns) + (
@@ -338,15 +343,14 @@ def define_view(
     )
     late = quote_identifier(f"{name} late")
     sealed = quote_identifier(f"{name} sealed")
-    has_rows = {table: bool(engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone()) for table in (late, sealed)}
-    newer_tables = [table for table in (late, sealed) if has_rows[table]]
+    hot = quote_identifier(f"{name} hot")
+    warm = quote_identifier(f"{name} warm")
+    filled_tables = [t for t in (late, hot, sealed, warm) if engine.execute(f"SELECT 1 FROM {t} LIMIT 1").fetchall()]
+    newer_tables = [table for table in (late, sealed) if table in filled_tables and has_newer_versions]
     tests = _not_shadowed_clause(scan, newer_tables, *scan.superseded_tests(engine))
-    parts = [
-        f"SELECT {select_list} FROM {late}",
-        f"SELECT {select_list} FROM {quote_identifier(f'{name} hot')}",
-        f"SELECT {select_list} FROM {sealed} AS r{_not_shadowed_clause(scan, [late] if has_rows[late] else [])}",
-        f"SELECT {select_list} FROM {quote_identifier(f'{name} warm')} AS r{tests}",
-    ]
+    clauses = {sealed: _not_shadowed_clause(scan, [late] if late in newer_tables else []), warm: tests}
+    # DuckDB would build a hash table of the newer keys even for a place without rows.
+    parts = [f"SELECT {select_list} FROM {table} AS r{clauses.get(table, '')}" for table in filled_tables or [hot]]
     if files:
         md5_column = f"md5(r.{quote_identifier(RAW_COLUMN)}) AS {quote_identifier(MD5_COLUMN)}"
         lake = read_parquet_call(scan, files, defaults or ColumnDefaults())

@@ -91,7 +91,7 @@ def _fetch_tables(
         with single_threaded(engine), tables.open_snapshot(stores, _list_names(scans)) as snapshot:
             units = {scan.dataset.name: scan.load_rows(engine, stores, snapshot, progress) for scan in scans}
         for scan in scans:  # the snapshot does not wait for the lake
-            tables.add_cold_units(engine, stores, scan, units[scan.dataset.name].cold, progress)
+            tables.add_cold_units(engine, stores, scan, units[scan.dataset.name], progress)
     return {name: scanned_units.begins for name, scanned_units in units.items()}
 
 

@@ -106,11 +106,15 @@ def _evaluate_filters(
     evaluate = _evaluate_document_filter if dataset.form is Form.DOCUMENTS else _evaluate_filter
     for condition in filters:
         kind = kinds.get(condition.column)
-        if not condition.days_after:
-            if kind and (bound := evaluate(engine, condition, kind)):
-                yield bound
-        elif kind in _CALENDAR_KINDS and condition.column == dataset.time_column:
-            yield from _evaluate_date_filter(engine, condition)
+        is_time = condition.column == dataset.time_column
+        if condition.days_after:
+            if is_time and kind in _CALENDAR_KINDS:
+                yield from _evaluate_date_filter(engine, condition)
+        elif kind and (bound := evaluate(engine, condition, kind)):
+            if kind is Kind.DATE and dataset.form is Form.TABLE and not is_time:
+                # PostgreSQL would convert the date of each row to a timestamp.
+                bound = replace(bound, values=tuple(at.date() for at in bound.values))
+            yield bound
 
 
 def _evaluate_date_filter(engine: duck.Connection, condition: ColumnFilter) -> Iterator[BoundFilter]:

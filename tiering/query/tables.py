@@ -34,7 +34,7 @@ from tiering.stores.ledger.survey import tables_with_pages
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions, times
-from tiering.stores.postgres.connection import Postgres, column_list, execute, identifier
+from tiering.stores.postgres.connection import Postgres, column_list, execute, fetch, identifier
 from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.row_security import require_every_row
 from tiering.stores.postgres.rows.children import columns_equal, has_ancestors, hot_relation
@@ -66,10 +66,11 @@ class StatementSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class ScannedUnits:
-    """The start of each unit that a scan reads, and the cold ones among them."""
+    """The start of each unit that a scan reads, the cold ones among them, and whether a row may hide another."""
 
     begins: list[datetime]
     cold: list[UnitRecord]
+    has_newer_versions: bool = False
 
 
 @contextmanager
@@ -112,7 +113,7 @@ def load_rows(
     choice = choose_partitions(attached, sealed, units, scan.overlaps, is_owners_table=bool(scan.dataset.table))
     late += choice.late
     reader = _PlaceReader(engine, hot, scan, "late", progress, stores.hot, snapshot.end)
-    hiding_rows = reader.fill(reader.read_overriding_rows(list(_late_rows(hot, scan, late)), choice.departed_until))
+    hiding_rows = reader.fill_late(list(_late_rows(hot, scan, late)), choice.departed_until)
     catalog.require_not_replaced(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
     hot_tables = tables_with_pages(hot, choice.hot)
     reader = replace(reader, place="hot")
@@ -129,7 +130,7 @@ def load_rows(
     partitions.require_not_rewritten(warm, [record.location for record in warm_records])
     cold = [record for record in matching_records if record.tier is Tier.COLD]
     begins = choice.attached_begins + [record.unit.begin for record in [*warm_records, *cold]]
-    return ScannedUnits(begins, skip_by_key(warm, scan, cold))
+    return ScannedUnits(begins, skip_by_key(warm, scan, cold), has_newer_versions=hiding_rows > 0)
 
 
 def load_untiered_rows(engine: duck.Connection, hot: Connection, scan: DatasetScan, progress: Progress) -> None:
@@ -141,12 +142,13 @@ def load_untiered_rows(engine: duck.Connection, hot: Connection, scan: DatasetSc
 
 
 def add_cold_units(
-    engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord], progress: Progress
+    engine: duck.Connection, stores: Stores, scan: DatasetScan, units: ScannedUnits, progress: Progress
 ) -> None:
     """Define a dataset's view over the rows that were loaded and the lake files."""
+    cold = units.cold
     if scan.now:
         require_all_readable(stores, cold, scan.now)
-    define_view(engine, scan, *open_files(engine, stores, scan, cold))
+    define_view(engine, scan, *open_files(engine, stores, scan, cold), has_newer_versions=units.has_newer_versions)
     warn_of_unknown_values(engine, scan)
     progress("cold files", len(cold))
 
@@ -203,6 +205,31 @@ class _PlaceReader:
         """Load rows into DuckDB, and count them."""
         return fill_table(self.engine, self.scan, self.place, batches, self.progress)
 
+    def fill_late(self, relations: Sequence[sql.Composable], end: datetime | None) -> int:
+        """Load rows of which those before `end` may hide older versions. Return 0 if none does."""
+        if end is not None and self._may_have_rows_before(relations, end):
+            return self.fill(self.read_overriding_rows(relations, end))
+        self.fill(self.read_matching_rows(relations))
+        return 0
+
+    def _may_have_rows_before(self, relations: Sequence[sql.Composable], end: datetime) -> bool:
+        """An owner's table rarely has any. Then no tier needs to send its keys, and a child needs no join."""
+        dataset = self.scan.dataset
+        if not dataset.table or self.scan.is_piecewise:
+            return True
+        is_before = sql.SQL("{} < {}").format(sql.Identifier(dataset.time_column), times.bound_literal(dataset, end))
+        tests = [is_before, *(bound.as_sql() for bound in self.scan.bounds)]
+        for union in _union_relations(self.connection, relations, [dataset.time_column], tests):
+            execute(self.connection, "SAVEPOINT before_group")
+            # Not a plain LIMIT: with statistics from before a move, the planner would expect an early match in a scan.
+            rows = fetch(
+                self.connection, sql.SQL("WITH late AS MATERIALIZED (SELECT FROM {}) TABLE late LIMIT 1").format(union)
+            )
+            execute(self.connection, "ROLLBACK TO SAVEPOINT before_group")
+            if rows:
+                return True
+        return False
+
     def read_matching_rows(
         self, relations: Sequence[sql.Composable], *, may_be_hidden: bool = False
     ) -> Iterator[pa.RecordBatch]:
@@ -213,12 +240,8 @@ class _PlaceReader:
             () if self._load_summary(relations) else relations, self.scan.visible_columns, self._conditions
         )
 
-    def read_overriding_rows(
-        self, relations: Sequence[sql.Composable], end: datetime | None
-    ) -> Iterator[pa.RecordBatch]:
+    def read_overriding_rows(self, relations: Sequence[sql.Composable], end: datetime) -> Iterator[pa.RecordBatch]:
         """Like `read_matching_rows`, but rows before `end` may hide older versions, and are all read."""
-        if end is None:
-            return self.read_matching_rows(relations)
         scan = self.scan
         time = sql.Identifier(scan.dataset.time_column)
         limit = times.bound_literal(scan.dataset, end)

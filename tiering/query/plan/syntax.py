@@ -196,8 +196,11 @@ def _needs_all_columns(select: Node, references: Sequence[Node], columns: Sequen
     """Return whether the query can use columns without naming them: `*`, `#1`, a whole-row reference, NATURAL JOIN."""
     rows = {str(node["alias"] or node["table_name"]).lower() for node in references}
     names = {column.lower() for column in columns}
+    unused_ids: set[int] = set()
     for node in walk_tree(select):
-        if node.get("class") in ("STAR", "POSITIONAL_REFERENCE"):
+        if node.get("subquery_type") == "EXISTS":
+            unused_ids.update(map(id, _list_unused_stars(node["subquery"]["node"])))
+        if node.get("class") in ("STAR", "POSITIONAL_REFERENCE") and id(node) not in unused_ids:
             return True
         if node.get("type") in ("PIVOT", "SHOW_REF", "COLUMN_DATA", "TABLE_FUNCTION"):
             return True
@@ -208,6 +211,16 @@ def _needs_all_columns(select: Node, references: Sequence[Node], columns: Sequen
             if first_name in rows and (len(node["column_names"]) == 1 and first_name not in names):
                 return True
     return False
+
+
+def _list_unused_stars(select: Node) -> list[Node]:
+    """List each `*` of `EXISTS (SELECT * …)`, unless a clause such as DISTINCT or EXCEPT may compare its columns."""
+    if select["type"] != "SELECT_NODE" or select["modifiers"] or select["group_expressions"]:
+        return []
+    if select["aggregate_handling"] != "STANDARD_HANDLING":
+        return []
+    clauses = ("columns", "exclude_list", "qualified_exclude_list")
+    return [item for item in select["select_list"] if item["class"] == "STAR" and not any(map(item.get, clauses))]
 
 
 def _describe_use(selects: Sequence[Node], table: Node, columns: Sequence[str], hidden_keywords: set[str]) -> TableUse:

@@ -52,7 +52,7 @@ class RowSource:
 
     def read_chunks(self) -> Iterator[list[pa.RecordBatch]]:
         """Yield the rows of all tiers, and count the access."""
-        tables.add_cold_units(self.engine, self.stores, self.scan, self.units.cold, self.progress)
+        tables.add_cold_units(self.engine, self.stores, self.scan, self.units, self.progress)
         count_access(self.stores, self.scan, self.units.begins)
         return read_chunks(self.engine, self.scan)
 
