@@ -31,12 +31,13 @@ from benchmarks import (
     pgbackrest,
     regions,
     scaling,
+    tpch,
     warming,
 )
 from benchmarks.flow import commands, idle, units, weekend, workers
 from benchmarks.flow import runs as flow
 from benchmarks.growth import documents as hourly
-from benchmarks.growth import history, lake, many, persons, platform, queries, upkeep
+from benchmarks.growth import history, lake, many, persons, platform, queries, recent, upkeep
 from benchmarks.moves import (
     compression,
     documents,
@@ -52,7 +53,7 @@ from benchmarks.moves import (
     stream,
     wide,
 )
-from benchmarks.released import client, compare
+from benchmarks.released import client, compare, reads
 from benchmarks.rows import Group, Row
 from tests.runner.groups import (
     CPU_SECONDS_MAX,
@@ -80,7 +81,7 @@ GROUPS = tuple(
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading, client),
-        lookups,
+        *(lookups, reads, recent, tpch),
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
         idle,
         wide,

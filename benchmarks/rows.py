@@ -33,6 +33,7 @@ AIMS = frozenset(
         "released.day_cpu_s",
         "released.documents_per_s",
         "released.small_query_cpu_s",
+        "tpch.default_cpu_s",
     }
 )
 """The rows whose targets no release has reached on every machine. A miss within MACHINE_SPREAD is only printed."""

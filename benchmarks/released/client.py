@@ -1,4 +1,4 @@
-"""The client's import and its cache hit, beside release 0.3.0 on the same servers."""
+"""The client's import and its cache hit, beside earlier releases on the same servers."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from benchmarks.flow.commands import cpu_seconds
 from benchmarks.ground import BenchmarkContext, as_values
+from benchmarks.released.compare import LATEST, NOISE
 from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import PROJECT
 from tests.support.setups.access_client import one_redis
@@ -21,6 +22,7 @@ from tests.upgrade.releases import check_out
 RELEASE = "554dd816"
 IMPORT = "released.client_import_cpu_s"
 HIT = "released.client_hit_cpu_us"
+LATEST_HIT = "latest.client_hit_cpu_us"
 
 
 def _variables(project: Path) -> dict[str, str]:
@@ -39,26 +41,34 @@ def _time_slice(reader: subprocess.Popen[str]) -> float:
 
 
 def cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
+    yield _compare_hits(ground, HIT, RELEASE, 1.0)
+
+
+def latest_cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
+    yield _compare_hits(ground, LATEST_HIT, LATEST, ground.size(*NOISE))
+
+
+def _compare_hits(ground: BenchmarkContext, row_name: str, release: str, target: float) -> Row:
     command = [sys.executable, "-P", Path(__file__).with_name("client_hits.py")]
     sides = []
     settings = ground.create("released_hits")
     with one_redis() as server, open_world(settings), ExitStack() as readers:
         values = as_values(settings) | {"redis_url": server.url.get_secret_value()}
         del values["policies"]  # each side reads its own
-        for name, project in (("hits_ours", PROJECT), ("hits_released", check_out(RELEASE))):
+        for name, project in (("hits_ours", PROJECT), ("hits_released", check_out(release))):
             variables = _variables(project) | {f"TIERING_{key.upper()}": value for key, value in values.items()}
             options = {"cwd": ground.directory, "env": variables, "stdout": subprocess.PIPE, "text": True}
             reader = readers.enter_context(subprocess.Popen([*command, name], stdin=subprocess.PIPE, **options))
             sides.append(partial(_time_slice, reader))
         pairs = alternate(*sides, ground.size(60, 300))
-    yield lower(
-        HIT,
+    return lower(
+        row_name,
         "us",
         pairs,
-        RELEASE,
-        1.0,
+        release,
+        target,
         "the client's CPU time for a `get` of a cached bar, by one caller, in alternating slices",
     )
 
 
-GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit))
+GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit), Group((LATEST_HIT,), latest_cache_hit))

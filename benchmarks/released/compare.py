@@ -63,7 +63,7 @@ def _environment(project: Path) -> dict[str, str]:
     return os.environ | VARIABLES | {"PYTHONPATH": str(project), "GX_ANALYTICS_ENABLED": "false"}
 
 
-def _job(ground: BenchmarkContext, project: Path, job: str, database: str, **arguments: Any) -> Any:
+def run_job(ground: BenchmarkContext, project: Path, job: str, database: str, **arguments: Any) -> Any:
     done = subprocess.run(
         [sys.executable, "-P", str(Path(__file__).with_name("job.py")), job],
         input=json.dumps({"values": as_values(ground.place(database)), **arguments}),
@@ -76,27 +76,27 @@ def _job(ground: BenchmarkContext, project: Path, job: str, database: str, **arg
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def _create(ground: BenchmarkContext, template: str | None = None) -> str:
+def create_database(ground: BenchmarkContext, template: str | None = None) -> str:
     ground.create(name := f"released_{next(_numbers)}", template)
     return name
 
 
 def _filled(ground: BenchmarkContext, project: Path, symbols: int) -> str:
-    _job(ground, project, "fill_day", name := _create(ground), symbols=symbols, seed=ground.seed)
+    run_job(ground, project, "fill_day", name := create_database(ground), symbols=symbols, seed=ground.seed)
     return name
 
 
 def _move_day(ground: BenchmarkContext, project: Path, database: str, **options: bool) -> dict[str, Any]:
     ground.settle()
     postgres = ground.stack.state.processes()["postgres"].pid
-    return dict(_job(ground, project, "move_day", database, postgres=postgres, **options))
+    return dict(run_job(ground, project, "move_day", database, postgres=postgres, **options))
 
 
 def day(ground: BenchmarkContext) -> Iterator[Row]:
     symbols = ground.rows // bars.SESSION_MINUTES
 
     def once(project: Path, template: str) -> dict[str, float]:
-        seconds = _move_day(ground, project, name := _create(ground, template))["seconds"]
+        seconds = _move_day(ground, project, name := create_database(ground, template))["seconds"]
         ground.drop(name)
         ground.say(f"{project.name}: {sum(seconds.values()):.1f} CPU seconds")
         return seconds
@@ -117,7 +117,7 @@ def latest_moves(ground: BenchmarkContext) -> Iterator[Row]:
     def once(project: Path, template: str) -> list[float]:
         runs = []
         for compresses in (True, False):
-            name = _create(ground, template)
+            name = create_database(ground, template)
             runs.append(list(_move_day(ground, project, name, compresses=compresses)["seconds"].values()))
             ground.drop(name)
         compressed, plain = runs
@@ -148,7 +148,9 @@ def _document_rates(ground: BenchmarkContext, release: str) -> tuple[list[tuple[
     count = max(2000, ground.rows // BARS_FOR_EACH)
 
     def rate(project: Path) -> float:
-        seconds = _job(ground, project, "move_documents", name := _create(ground), count=count, seed=ground.seed)
+        seconds = run_job(
+            ground, project, "move_documents", name := create_database(ground), count=count, seed=ground.seed
+        )
         ground.drop(name)
         ground.say(f"{project.name}: {seconds:.1f} s")
         return float(count / seconds)
@@ -173,8 +175,8 @@ def documents_to_lake(ground: BenchmarkContext) -> Iterator[Row]:
     servers = [process.pid for process in ground.stack.state.processes().values()]
 
     def rate(project: Path) -> float:
-        name = _create(ground)
-        seconds = _job(ground, project, "documents_to_lake", name, count=count, seed=ground.seed, servers=servers)
+        name = create_database(ground)
+        seconds = run_job(ground, project, "documents_to_lake", name, count=count, seed=ground.seed, servers=servers)
         ground.drop(name)
         ground.say(f"{project.name}: {seconds:.1f} CPU seconds")
         return float(count / seconds)

@@ -138,7 +138,7 @@ def is_same_value(value, expected):
     return value == expected
 
 
-def _open_tpch():
+def open_tpch():
     extensions = importlib.resources.files("duckdb_extension_tpch") / "extensions" / f"v{duckdb.__version__}"
     engine = duckdb.connect(config={**OFFLINE_CONFIG, "threads": 1})
     engine.execute("SET enable_progress_bar = false")
@@ -146,9 +146,9 @@ def _open_tpch():
     return engine
 
 
-def _create_tpch(cursor, directory):
-    with _open_tpch() as engine:
-        engine.execute(f"CALL dbgen(sf = {TPCH_SCALE})")
+def create_tpch(cursor, directory, scale=TPCH_SCALE):
+    with open_tpch() as engine:
+        engine.execute(f"CALL dbgen(sf = {scale})")
         for table, definition in engine.execute("SELECT table_name, sql FROM duckdb_tables()").fetchall():
             file = directory / f"{table}.csv"
             engine.table(table).write_csv(str(file), header=False)
@@ -160,7 +160,7 @@ def _create_tpch(cursor, directory):
 
 
 def _tpch_queries():
-    with _open_tpch() as engine:
+    with open_tpch() as engine:
         return {f"q{number}": text for number, text in engine.execute("FROM tpch_queries()").fetchall()}
 
 
@@ -177,7 +177,7 @@ TPCH = Workload(
         "orders": "class: sales, time_column: o_orderdate, key: [o_orderkey], unit: 1y",
         "lineitem": "parent: orders, key: [l_orderkey, l_linenumber]",
     },
-    _create_tpch,
+    create_tpch,
     _tpch_queries,
 )
 DASHBOARD = Workload(

@@ -1,0 +1,135 @@
+"""TPC-H's 22 queries on both engines of `tiering query`, beside an untiered twin and plain DuckDB.
+
+The rows and queries come from `duckdb-extension-tpch`. Five of the seven years of orders and their items are cold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+
+import duckdb
+import psycopg2
+import pyarrow as pa
+
+from benchmarks.ground import BenchmarkContext
+from benchmarks.growth.cost import cost
+from benchmarks.rows import Group, Row, at_most, lower
+from tests.support.setups.reporting import TPCH, ReportingInstallation, create_tpch, is_same_value, open_tpch
+from tiering.context import open_current_stores
+from tiering.query.api import THREADS, query
+from tiering.query.postgres import api as postgres_engine
+from tiering.query.postgres.loading import QueryOptions
+from tiering.query.stores.duck import OFFLINE_CONFIG
+from tiering.stores.opening import Stores
+
+DIFFERENT, DEFAULT, BESIDE_DUCKDB, POSTGRES = NAMES = tuple(
+    f"tpch.{name}" for name in ("different_answers", "default_cpu_s", "beside_duckdb_cpu_s", "postgres_cpu_s")
+)
+OTHER_KEYS = """
+    ALTER TABLE customer ADD PRIMARY KEY (c_custkey); ALTER TABLE part ADD PRIMARY KEY (p_partkey);
+    ALTER TABLE supplier ADD PRIMARY KEY (s_suppkey); ALTER TABLE partsupp ADD PRIMARY KEY (ps_partkey, ps_suppkey);
+    CREATE INDEX ON orders (o_custkey)"""
+
+Reader = Callable[[str], list[tuple[object, ...]]]
+
+
+def run(ground: BenchmarkContext) -> Iterator[Row]:
+    """Run each query on all four in turn, and compare every answer with the twin's."""
+    scale = ground.size(0.01, 0.1)
+    queries = TPCH.queries()
+    different = set()
+    rounds = []
+    with open_site(ground, scale) as site, open_readers(site, scale) as readers:
+        for read in readers.values():
+            read(queries["q3"])  # pays for the imports
+        for _ in range(ground.repeats):
+            seconds = dict.fromkeys(readers, 0.0)
+            for number, statement in queries.items():
+                answers = {}
+                for name, read in readers.items():
+                    answers[name], used = _measure(ground, read, statement)
+                    seconds[name] += used
+                assert answers["twin"], f"{number} has no rows to compare"
+                different |= {f"{number} {n}" for n in readers if not is_same_value(answers[n], answers["twin"])}
+            rounds.append(seconds)
+            ground.say(", ".join(f"{name} {used:.1f}" for name, used in seconds.items()))
+    note = ", ".join(sorted(different)) or f"{len(queries)} answers of each engine equal the twin's"
+    yield at_most(DIFFERENT, "answers", len(different), 0, note, None, "")
+    note = f"all queries at scale {scale}, in a running process, with PostgreSQL and the object store"
+    for name, ours, peer, target in (
+        (DEFAULT, "default", "twin", 3),
+        (BESIDE_DUCKDB, "default", "DuckDB on local files", None),
+        (POSTGRES, "postgres", "twin", None),
+    ):
+        yield lower(name, "s", [(seconds[ours], seconds[peer]) for seconds in rounds], peer, target, note)
+
+
+def _measure(ground: BenchmarkContext, read: Reader, statement: str) -> tuple[list[tuple[object, ...]], float]:
+    rows: list[tuple[object, ...]] = []
+    seconds = cost(ground, lambda: rows.extend(read(statement)), ("postgres", "s3"))
+    return rows, seconds
+
+
+@contextmanager
+def open_site(ground: BenchmarkContext, scale: float) -> Iterator[ReportingInstallation]:
+    """Create the tables and their twin, and move the years before 1997 to the lake."""
+    workload = replace(TPCH, create_tables=partial(create_tpch, scale=scale))
+    with ReportingInstallation.open(ground.create("tpch"), ground.directory, workload, is_moved=False) as site:
+        policy = site.directory / "deployments" / "policies.yaml"
+        ages = "hot_to_warm: 6mo, compression: 1y, warm_to_cold: 3y"
+        policy.write_text(policy.read_text().replace(ages, "warm_to_cold: 1y"))
+        for name in workload.datasets:
+            site.move(name, "warm-to-cold")
+        assert site.sql("SELECT tier, count(*) FROM tiering.unit GROUP BY 1") == [("cold", 10)]
+        site.both(OTHER_KEYS)
+        for database in ("tpch", site.twin_database):
+            ground.admin("VACUUM ANALYZE", database)
+        ground.settle()
+        yield site
+
+
+@contextmanager
+def open_readers(site: ReportingInstallation, scale: float) -> Iterator[dict[str, Reader]]:
+    """Open the two engines and their peers, each with its connection."""
+    with (
+        site.entered(),
+        open_current_stores() as stores,
+        closing(psycopg2.connect(site.setting("hot_pg_url"), dbname=site.twin_database)) as twin,
+        duckdb.connect(config={**OFFLINE_CONFIG, "threads": THREADS}) as plain,
+    ):
+        with open_tpch() as source:
+            source.execute(f"CALL dbgen(sf = {scale})")
+            for (table,) in source.execute("SHOW TABLES").fetchall():
+                file = str(site.directory / f"{table}.parquet")
+                source.table(table).write_parquet(file, compression="zstd")
+                plain.read_parquet(file).create_view(table)
+        yield {
+            "twin": partial(_read_twin, twin),
+            "default": partial(_read_default, stores),
+            "postgres": partial(_read_postgres, stores),
+            "DuckDB on local files": lambda statement: plain.execute(statement).fetchall(),
+        }
+
+
+def _read_twin(connection: psycopg2.extensions.connection, statement: str) -> list[tuple[object, ...]]:
+    with connection, connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchall()
+
+
+def _read_default(stores: Stores, statement: str) -> list[tuple[object, ...]]:
+    return _as_rows(query(stores, statement, is_ad_hoc=True, warn=lambda _: None))
+
+
+def _read_postgres(stores: Stores, statement: str) -> list[tuple[object, ...]]:
+    return _as_rows(postgres_engine.query(stores, statement, QueryOptions(None, print)))
+
+
+def _as_rows(result: pa.Table) -> list[tuple[object, ...]]:
+    return list(zip(*(column.to_pylist() for column in result.columns), strict=True))
+
+
+GROUPS = (Group(NAMES, run, full_only=(DEFAULT,)),)
