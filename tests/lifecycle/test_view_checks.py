@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import re
-import secrets
+import subprocess
+import sys
 from contextlib import closing
 
 import psycopg2
 import pytest
 
+from tests.runbooks.lost import new_directory
 from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tests.support.tiered_bars import remarks, session
+from tests.upgrade.releases import check_out
+from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow
 
@@ -41,20 +46,30 @@ STATEMENTS = (
     "SELECT count(qty) FROM keys LEFT JOIN LATERAL (SELECT * FROM {} v WHERE id = -n) l ON true",
     "SELECT count(*) FROM keys WHERE NOT EXISTS (SELECT FROM {} v WHERE id = -n)",
     "SELECT (SELECT max(qty) FROM {} v WHERE id = n) FROM keys LIMIT 3",
-    "SELECT count(qty) FROM {} v WHERE at = '2020-01-01Z'",  # which is in no partition
+    "SELECT count(qty) FROM {} v WHERE at = '2020-01-01Z'",  # which only the default partition can have
     "SELECT count(qty) FROM {} v WHERE at = now() - interval '1000 years'",
 )
 CALLS = """SELECT funcname, calls FROM pg_stat_xact_user_functions
            WHERE funcname IN ('check_policies', 'digest_columns', 'require_lake_known')"""
+ONCE = {"check_policies": 1, "digest_columns": 1, "require_lake_known": 1}
+
+
+def create_site(settings, directory):
+    site = Installation.configured(without_mongo(settings), directory)
+    (site.directory / "deployments" / "policies.yaml").write_text(POLICY)
+    site.sql(TABLES)
+    return site
+
+
+def count_checks(site, statement):
+    with session(site, "SET track_functions = 'all'; BEGIN", statement) as run:
+        return dict(run(CALLS))
 
 
 @pytest.fixture(scope="module")
 def site(module_settings, tmp_path_factory):
     with closing(SiteLakeService()) as service:
-        settings = service.configure(without_mongo(module_settings))
-        site = Installation.configured(settings, tmp_path_factory.mktemp("site"))
-        (site.directory / "deployments" / "policies.yaml").write_text(POLICY)
-        site.sql(TABLES)
+        site = create_site(service.configure(module_settings), tmp_path_factory.mktemp("site"))
         site.ok("install")
         site.move("orders", "warm-to-cold")
         service.start(site)
@@ -64,8 +79,7 @@ def site(module_settings, tmp_path_factory):
 @pytest.mark.parametrize("view", ["history.orders", "history.events"])
 @pytest.mark.parametrize("statement", STATEMENTS)
 def test_each_check_runs_once(site, view, statement):
-    with session(site, "SET track_functions = 'all'; BEGIN", statement.format(view)) as run:
-        assert dict(run(CALLS)) == {"check_policies": 1, "digest_columns": 1, "require_lake_known": 1}
+    assert count_checks(site, statement.format(view)) == ONCE
 
 
 @pytest.mark.parametrize("view", ["history.orders", "live.orders", "live.orders_within('2026-01-01Z', 'infinity')"])
@@ -75,20 +89,42 @@ def test_an_outer_join_that_matches_nothing_fails_on_an_outdated_view(site, view
         run(f"SELECT count(id) FROM keys LEFT JOIN {view} v ON qty = -n AND at > '2026-01-01Z'")
 
 
-def test_doctor_names_the_readers_with_jit_until_its_hint_is_followed(site):
-    """The embedded server has no JIT. With TIERING_SERVERS_PREFER_PATH, Debian's has."""
-    [(has_jit, database)] = site.sql("SELECT pg_jit_available(), current_database()")
-    assert ("jit = off" in remarks(site, "history.orders")) == has_jit
-    if not has_jit:
-        return
-    roles = [f'"Reader {number} {secrets.token_hex(6)}"' for number in range(3)]
+def test_doctor_says_nothing_of_jit_to_a_server_without_it(site):
+    assert [("jit = off" in remarks(site, "history.orders"),)] == site.sql("SELECT pg_jit_available()")
+
+
+def test_the_next_run_replaces_the_views_of_a_release(fresh_settings, tmp_path):
+    site = create_site(fresh_settings, tmp_path)
+    with site.entered():
+        variables = os.environ | {"PYTHONPATH": str(check_out("ad546d89"))}
+        subprocess.run([sys.executable, "-m", "tiering.cli", "install"], env=variables, check=True)
+    site.sql("CREATE VIEW report AS TABLE history.orders")
+    assert count_checks(site, STATEMENTS[0].format("report")) != ONCE
+    site.move("orders", "merge")
+    assert count_checks(site, STATEMENTS[0].format("report")) == ONCE
+
+
+@pytest.fixture
+def jit_site(monkeypatch, tmp_path):
+    """An installation on the system's PostgreSQL, because the embedded one has no JIT."""
+    monkeypatch.setenv("TIERING_SERVERS_PREFER_PATH", "true")
+    with new_directory() as directory, Stack(directory / "stack", services=("postgres", "s3")) as stack:
+        site = create_site(stack.settings(), tmp_path)
+        if site.sql("SELECT pg_jit_available()") != [(True,)]:
+            pytest.skip("no PostgreSQL with JIT is installed here")
+        site.ok("install")
+        yield site
+
+
+def test_doctor_names_the_readers_with_jit_until_its_hint_is_followed(jit_site):
+    site = jit_site
+    [(database,)] = site.sql("SELECT current_database()")
+    assert "jit = off" in remarks(site, "history.orders")
+    roles = [f'"Reader {number}"' for number in range(3)]
     for role in roles:
         site.sql(f"CREATE ROLE {role}; ALTER ROLE {role} SET search_path = history, public")
-    try:
-        site.sql(f"ALTER ROLE {roles[1]} SET jit = off; ALTER ROLE {roles[2]} IN DATABASE {database} SET jit = on")
-        (hint,) = re.findall("`(ALTER ROLE .*)`", remarks(site, "history.orders"))
-        assert [role in hint for role in roles] == [True, False, True]
-        site.sql(hint)
-        assert "jit" not in remarks(site, "history.orders")
-    finally:
-        site.sql(f"DROP ROLE {', '.join(roles)}")
+    site.sql(f"ALTER ROLE {roles[1]} SET jit = off; ALTER ROLE {roles[2]} IN DATABASE {database} SET jit = on")
+    (hint,) = re.findall("`(ALTER ROLE .*)`", remarks(site, "history.orders"))
+    assert [role in hint for role in roles] == [True, False, True]
+    site.sql(hint)
+    assert "jit" not in remarks(site, "history.orders")

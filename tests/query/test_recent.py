@@ -11,6 +11,7 @@ from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import Installation
 from tiering.context import open_current_stores
 from tiering.query.api import query
+from tiering.query.plan.newest import UNNESTING_FUNCTIONS
 
 pytestmark = pytest.mark.slow
 
@@ -139,8 +140,6 @@ def test_a_star_in_exists_fetches_no_column(stores):
 
 
 def test_every_macro_that_changes_the_number_of_rows_is_known(twin):
-    from tiering.query.plan.newest import UNNESTING_FUNCTIONS
-
     listing = """SELECT function_name FROM duckdb_functions()
                  WHERE function_type = 'macro' AND regexp_matches(macro_definition, ?, 'i')"""
     macros = twin.execute(listing, ["|".join((*UNNESTING_FUNCTIONS, " over "))]).fetchall()
