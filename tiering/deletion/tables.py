@@ -47,6 +47,7 @@ from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
+from tiering.stores.postgres.compressed_writes import skip_invalidation
 from tiering.stores.postgres.connection import identifier, map_errors
 from tiering.stores.postgres.copy import stream_table, write_rows
 from tiering.stores.postgres.matching import read_row_filter
@@ -133,6 +134,8 @@ class TableDeletion(DeletionEffects):
         with context.hot_transaction(connection) as hot:
             rows = _unit_rows(context, hot)
             rows.load_keys(rows.hot_table, target.keys)
+            if target.home:  # a refresh would compute this range without the rows that have moved
+                skip_invalidation(hot)
             children = {}
             for child in datasets_in_batch(context.dataset)[1:]:
                 child_move = replace(context.record, unit=replace(context.unit, dataset=child.name))

@@ -9,6 +9,7 @@ cancels it (lifecycle/cancel.py), and the rows that are left are selected again.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 from psycopg2.extensions import connection as Connection
@@ -31,6 +32,7 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_de
 from tiering.stores.ledger.units import append_audit, read_unit
 from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.compressed_writes import recompress_afterwards
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
@@ -66,7 +68,7 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> tuple[i
     if target.versions:
         if count:  # so that a restore which loses the commit is noticed before the hot rows go
             guard_move(request.stores, "delete", stores_of(request.stores, request.dataset), advances=True)
-        hot_count: int | None = retry_patiently(_delete_hot_rows, context, replace(target, home=unit_record))
+        hot_count: int | None = retry_patiently(_delete_and_recompress, context, replace(target, home=unit_record))
         return count + (hot_count or 0), hot_count is not None
     return count, True
 
@@ -150,6 +152,12 @@ def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitR
 
     unit_record: UnitRecord | None = retry_patiently(commit)
     return count, unit_record
+
+
+def _delete_and_recompress(context: MoveContext, target: DeleteSelection) -> int | None:
+    table = context.dataset.table
+    with recompress_afterwards(context.stores.hot, table) if table else nullcontext():
+        return _delete_hot_rows(context, target)
 
 
 def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from functools import partial
 
@@ -33,7 +33,7 @@ from tiering.erasure.stores.postgres import (
 )
 from tiering.lifecycle.plan import UnitGrid
 from tiering.lifecycle.planning import read_grid
-from tiering.model import Dataset, Tier
+from tiering.model import Dataset, Tier, Unit
 from tiering.model.subjects import SubjectColumn
 from tiering.query import RowFilter
 from tiering.stores.ledger import erasures as erasure_ledger
@@ -42,6 +42,7 @@ from tiering.stores.ledger.takeover import reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.compressed_writes import recompress_afterwards, skip_invalidation
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute
 
 
@@ -225,6 +226,24 @@ def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[date
         reset_for_erasure(connection, dataset.name, begin)
 
 
+def _split_hypertable(
+    stores: Stores, dataset: Dataset, begins: Sequence[datetime | None], grid: UnitGrid
+) -> list[tuple[sql.Composable, bool]]:
+    """Return a scope for each unit, and whether it has moved.
+
+    One transaction for all could decompress the whole table. It would also invalidate continuous aggregates from its
+    first row to its last, across the units that have moved.
+    """
+    moved_begins = {record.unit.begin for record in stores.ledger.units(dataset.name)}
+    pieces: list[tuple[sql.Composable, bool]] = []
+    for begin in sorted(filter(None, begins)):
+        unit = Unit(dataset.name, *grid.unit_at(begin))
+        pieces.append((partitions.unit_condition(unit, dataset), begin in moved_begins))
+    if None in begins:
+        pieces.append((ALL_ROWS, False))
+    return pieces
+
+
 def _delete_rows(
     stores: Stores,
     database: Postgres,
@@ -242,8 +261,12 @@ def _delete_rows(
     """
     people = list(erasures)
     removed_counts: Counter[DataSubject] = Counter()
-    for scope in scopes:
+    pieces = [(scope, False) for scope in scopes]
+    if table.heap.has_children:
+        pieces = _split_hypertable(stores, dataset, begins, grid)
+    for number, (scope, has_moved) in enumerate(pieces, 1):
         with (
+            recompress_afterwards(database, table.name) if table.heap.has_children else nullcontext(),
             stores.warm.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger,
             database.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
         ):
@@ -253,11 +276,13 @@ def _delete_rows(
                 partitions.lock_table(connection, table.name, "ACCESS EXCLUSIVE")
             require_no_hold(stores, ledger, dataset, begins, grid)
             _reset_moves(ledger, dataset, begins)
+            if has_moved:  # a refresh would compute this range without the rows that have moved
+                skip_invalidation(connection)
             bind_people(connection, table.column, people)
             counts = remove_rows(connection, dataset, table, people, spared_ranges, scope)
             recount_rehydrated(ledger, table.name, counts.total())
             removed_counts += counts
-            if scope is not scopes[-1]:
+            if number < len(pieces):
                 continue
 
             if table.schema == "tier_trash" and not partitions.has_rows(connection, table.name):

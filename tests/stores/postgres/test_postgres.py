@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import asyncpg
 import pytest
@@ -180,3 +180,13 @@ def test_async_pool_leaves_the_old_primary(former_primary: Callable[[], None], f
         await database.close()
 
     asyncio.run(work())
+
+
+def test_a_configured_limit_is_not_blamed_on_connections_or_memory(settings):
+    spill = "SET LOCAL temp_file_limit = 0; SET LOCAL work_mem = 64; SELECT count(*) FROM generate_series(1, 99999)"
+    with (
+        closing(Postgres(settings.hot_pg_url, "hot")) as database,
+        pytest.raises(errors.StoreUnavailable, match="temp_file_limit.*configured limit"),
+        database.transaction("count", "numbers") as connection,
+    ):
+        execute(connection, spill)

@@ -24,6 +24,7 @@ from tiering.model import Dataset, Span, Tier, Unit
 from tiering.stores.ledger.columns import WantedColumn, sync_columns
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.compressed_writes import prepare_write
 from tiering.stores.postgres.connection import SESSION_SETTINGS, execute, fetch, fetch_one
 from tiering.stores.warm.native import NativeWarm
 from tiering.stores.warm.timescale import TimescaleWarm, choose_backend
@@ -132,6 +133,37 @@ def count(connection: Connection, table: str) -> int:
     row = fetch_one(connection, f"SELECT count(*) FROM {table}")
     assert row is not None
     return int(row[0])
+
+
+@pytest.mark.parametrize(
+    ("segmentby", "condition", "decompressed_max"),
+    [
+        ("symbol", "id IN (7, 5008)", 600),
+        ("symbol", "symbol IN ('3%''', '4%''') OR symbol IS NULL", 900),
+        ("venue, symbol", "symbol IN ('3%''', '4%''')", 600),
+        ("", "id IN (7, 5998)", 2000),
+    ],
+)
+def test_a_write_decompresses_only_the_batches_of_its_rows(connection, segmentby, condition, decompressed_max):
+    execute(
+        connection,
+        f"""CREATE TABLE hot.ticks (id int, venue int, symbol varchar(9), at timestamptz NOT NULL);
+            SELECT create_hypertable('hot.ticks', 'at');
+            ALTER TABLE hot.ticks SET (timescaledb.compress, timescaledb.compress_segmentby = '{segmentby}');
+            INSERT INTO hot.ticks SELECT n, n % 3, nullif(n % 20, 0) || '%''', to_timestamp(n)
+            FROM generate_series(1, 6000) n;
+            CREATE TABLE hot.chosen AS SELECT id FROM hot.ticks WHERE {condition};
+            SELECT compress_chunk(show_chunks('hot.ticks'));
+            SET LOCAL timescaledb.max_tuples_decompressed_per_dml_transaction = 1""",
+    )
+    kept_rows = fetch(connection, f"SELECT * FROM hot.ticks WHERE ({condition}) IS NOT TRUE ORDER BY id")
+    count_query = "SELECT pg_stat_get_xact_tuples_inserted(show_chunks('hot.ticks'))"
+    [(inserted_before,)] = fetch(connection, count_query)
+    is_chosen = sql.SQL("id IN (TABLE hot.chosen)")
+    for segments in prepare_write(connection, "hot.ticks", "t", is_chosen, ["id"]):
+        execute(connection, sql.SQL("DELETE FROM hot.ticks t WHERE {} AND {} RETURNING id").format(is_chosen, segments))
+    assert fetch(connection, "TABLE hot.ticks ORDER BY id") == kept_rows
+    assert 0 < fetch(connection, count_query)[0][0] - inserted_before <= decompressed_max
 
 
 def test_put_compress_and_take_keep_every_row(connection: Connection) -> None:

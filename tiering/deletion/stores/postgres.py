@@ -16,6 +16,7 @@ from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.text import plural
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.compressed_writes import prepare_write
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
 from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
@@ -246,7 +247,10 @@ class UnitRows:
         if children or (has_table and self.dataset.table and links.list_links(self.connection, self.dataset)):
             self._take_with_children(hot_condition, children)
         elif has_table:
-            self._run(statement, table=hot, chosen=hot_condition, is_seen=sql.SQL("true"))
+            key = () if self.dataset.append_only else self.key
+            for segments in prepare_write(self.connection, hot, "r", hot_condition, key):
+                chosen = sql.SQL(" AND ").join([segments, hot_condition])
+                self._run(statement, table=hot, chosen=chosen, is_seen=sql.SQL("true"))
         return self._copy_to_trash(trash)
 
     def _take_with_children(self, condition: sql.Composable, children: Mapping[str, UnitRows]) -> None:

@@ -23,6 +23,7 @@ from tiering.erasure.stores.heaps import ALL_ROWS, HEAP_COLUMNS, BlockRange, Hea
 from tiering.model import Column, Dataset, Unit
 from tiering.model.subjects import CITEXT, IdType, SubjectColumn, TypedId
 from tiering.model.table_time import on_clock, time_axis
+from tiering.stores.postgres.compressed_writes import has_compressed_chunks, lift_decompression_limit
 from tiering.stores.postgres.connection import (
     Postgres,
     column_list,
@@ -416,7 +417,32 @@ def remove_rows(
     time = "unit_begin" if table.is_compressed else dataset
     for bounds in spared_ranges:
         conditions.append(sql.SQL("({}) IS NOT TRUE").format(unit_condition(Unit(dataset.name, *bounds), time)))
-    where = sql.SQL(" AND ").join(conditions)
+    counts: Counter[DataSubject] = Counter()
+    for where in _split_by_subject(connection, table, sql.SQL(" AND ").join(conditions)):
+        counts += _delete_where(connection, dataset, table, people, where)
+    return counts
+
+
+def _split_by_subject(connection: Connection, table: PersonTable, where: sql.Composable) -> Iterator[sql.Composable]:
+    """Yield the condition itself or, for a compressed hypertable, one for each ID. Each is valid until the next.
+
+    Only a plain equality keeps TimescaleDB from decompressing other people's batches; see compressed_writes.py.
+    """
+    if not (table.heap.has_children and has_compressed_chunks(connection, table.name)):
+        yield where
+        return
+    lift_decompression_limit(connection)
+    subject = sql.Identifier(table.subject)
+    query = sql.SQL("SELECT DISTINCT {}::text FROM {} WHERE {}").format(subject, identifier(table.name), where)
+    for (text,) in fetch(connection, query):
+        execute(connection, "SELECT FROM set_config('tiering.person', %s, true)", (text,))
+        template = sql.SQL("{} AND {} = current_setting('tiering.person')::{}")
+        yield template.format(where, subject, sql.SQL(table.subject_type))
+
+
+def _delete_where(
+    connection: Connection, dataset: Dataset, table: PersonTable, people: Sequence[DataSubject], where: sql.Composable
+) -> Counter[DataSubject]:
     if dataset.children and table.name == dataset.table:
         counts = count_by_person(connection, table, identifier(table.name), where, people)
         delete_with_children(connection, dataset, where)

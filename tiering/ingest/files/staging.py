@@ -22,6 +22,7 @@ from tiering.model.text import plural
 from tiering.policy.spans import overlaps_any
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.compressed_writes import prepare_write
 from tiering.stores.postgres.connection import (
     column_list,
     execute,
@@ -308,18 +309,20 @@ def _write_rows(
         "merged": sql.SQL(", ").join([column_list(columns, "l"), *(sql.Identifier("h", name) for name in omitted)]),
     }
     different = "pg_temp.loaded l JOIN pg_temp.met m ON m.line = l.{line} AND m.differs"
-    statements = [
-        """INSERT INTO {hot} ({columns}) SELECT {columns} FROM pg_temp.loaded l
-           WHERE NOT EXISTS (SELECT FROM pg_temp.met m WHERE m.line = l.{line})"""
-    ]
+    bypass_guard(connection)
+    insert = """INSERT INTO {hot} ({columns}) SELECT {columns} FROM pg_temp.loaded l
+                WHERE NOT EXISTS (SELECT FROM pg_temp.met m WHERE m.line = l.{line})"""
+    execute(connection, sql.SQL(insert).format(**parts))
     if is_replacing:
-        statements.append("UPDATE {hot} h SET {sets} FROM " + different + " WHERE {same} AND m.place = 'hot'")
+        source = sql.SQL(different + " WHERE {same} AND m.place = 'hot'").format(**parts)
+        is_replaced = sql.SQL("EXISTS (SELECT FROM {})").format(source)
+        update = sql.SQL("UPDATE {hot} h SET {sets} FROM {source} AND {segments}")
+        for segments in prepare_write(connection, partitions.hot_parent(dataset), "h", is_replaced, dataset.key):
+            execute(connection, update.format(source=source, segments=segments, **parts))
     if is_replacing and has_stored:
         insert = "INSERT INTO {hot} ({all}) OVERRIDING SYSTEM VALUE SELECT {merged} FROM "
-        statements.append(insert + different + " JOIN pg_temp.stored h ON {same} WHERE m.place = 'stored'")
-    bypass_guard(connection)
-    for statement in statements:
-        execute(connection, sql.SQL(statement).format(**parts))
+        insert += different + " JOIN pg_temp.stored h ON {same} WHERE m.place = 'stored'"
+        execute(connection, sql.SQL(insert).format(**parts))
 
 
 def _earlier_rows(connection: Connection, dataset: Dataset) -> str:

@@ -15,6 +15,7 @@ from tiering.model.repair import RowState
 from tiering.repair.plan import TableShape, TriggerChoice, describe_triggers
 from tiering.repair.stores.rows import SelectedRow, batch_relation, find_rows
 from tiering.repair.stores.triggers import count_writes, suppress_triggers
+from tiering.stores.postgres.compressed_writes import has_compressed_chunks, prepare_write
 from tiering.stores.postgres.connection import column_list, execute, execute_format, identifier
 from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.liveness import limit_blocking
@@ -138,7 +139,8 @@ def _claim_rows(connection: Connection, plan: WritePlan) -> tuple[list[dict[int,
         due_batches = []
         for batch in step:
             shape = batch.shape
-            found_rows = find_rows(connection, shape, identifier(shape.name), batch.rows, locks=batch.is_update)
+            relation = _lockable_relation(connection, batch) if batch.is_update else identifier(shape.name)
+            found_rows = find_rows(connection, shape, relation, batch.rows, locks=batch.is_update)
             if found_rows and not batch.is_update:
                 raise KeysTaken("repair", shape.name, "a missing row was inserted meanwhile")
             present = {number: digests for number, digests, _ in found_rows}
@@ -149,6 +151,27 @@ def _claim_rows(connection: Connection, plan: WritePlan) -> tuple[list[dict[int,
                 due_batches.append(RowBatch(shape, due_rows))
         due_steps.append(due_batches)
     return results, due_steps
+
+
+def _segment_conditions(connection: Connection, shape: TableShape, rows: Sequence[SelectedRow]) -> list[sql.Composable]:
+    is_selected = sql.SQL("EXISTS (SELECT FROM {} WHERE {})").format(
+        batch_relation(shape.columns, rows, shape.key), columns_equal("t", shape.key, "b")
+    )
+    return prepare_write(connection, shape.name, "t", is_selected, shape.key)
+
+
+def _lockable_relation(connection: Connection, batch: RowBatch) -> sql.Composable:
+    """Return a relation with a batch's rows and no compressed ones, which TimescaleDB cannot lock."""
+    shape = batch.shape
+    if not has_compressed_chunks(connection, shape.name):
+        return identifier(shape.name)
+    conditions = _segment_conditions(connection, shape, batch.rows)
+    for segments in conditions:
+        # This changes no row, but the planner cannot know that, so the segments are decompressed.
+        template = "UPDATE {0} t SET {1} = {1} WHERE {2} AND random() < 0"
+        execute_format(connection, template, shape.name, sql.Identifier(shape.compared[0]), segments)
+    is_decompressed = sql.SQL(" OR ").join([sql.SQL("false"), *conditions])
+    return sql.SQL("{} t WHERE {}").format(identifier(shape.name), is_decompressed)
 
 
 def _write_step(connection: Connection, batches: Sequence[RowBatch]) -> None:
@@ -175,15 +198,15 @@ def _insert_statement(shape: TableShape, rows: Sequence[SelectedRow]) -> sql.Com
 
 
 def _update_rows(connection: Connection, shape: TableShape, rows: Sequence[SelectedRow]) -> None:
-    execute_format(
-        connection,
-        "UPDATE {} t SET ({}) = ROW({}) FROM {} WHERE {}",
-        shape.name,
+    update = sql.SQL("UPDATE {} t SET ({}) = ROW({}) FROM {} WHERE {}").format(
+        identifier(shape.name),
         column_list(shape.compared),
         column_list(shape.compared, "b"),
         batch_relation(shape.columns, rows, [*shape.key, *shape.compared]),
         columns_equal("t", shape.key, "b"),
     )
+    for segments in _segment_conditions(connection, shape, rows):
+        execute_format(connection, "{} AND {}", update, segments)
 
 
 def _require_only_own_writes(

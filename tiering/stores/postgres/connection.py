@@ -100,6 +100,7 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
         errors.StoreUnavailable,
         "If the server is out of shared memory, raise max_locks_per_transaction to 512; it will be retried.",
     ),
+    ("53400", errors.StoreUnavailable, "A configured limit was reached. Raise the one that the message names, on {}."),
     ("53", errors.StoreUnavailable, "The server is out of connections or memory; it will be retried."),
     ("55P03", errors.CommitConflict, "A long transaction holds a lock on the table; it will be retried."),
     ("40", errors.CommitConflict, "It conflicted with another transaction; it will be retried."),
