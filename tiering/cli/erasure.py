@@ -97,7 +97,7 @@ def erase(
             plans = api.plan_erasures(stores, locator)
             _note_unsearched(api.list_unsearched(locator.survey))
             limits = load_platform().erasure_limits(stores, {person.name for person in people})
-            output.notes(f"Not covered: {limit}." for limit in limits)
+            output.notes(f"Not covered: {limit}." for limit in (*limits, *api.list_kept_copies(stores, locator)))
             reports = [_report_plan(plans[person]) for person in people]
         else:
             reports = _erase(stores, people, reason, parse_time_option(at), except_locked, scan_rate)

@@ -36,6 +36,7 @@ from tiering.erasure.search import list_unsearched as list_unsearched
 from tiering.erasure.search import subject_datasets as subject_datasets
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.verification import ErasureProof, TraceSearch
+from tiering.erasure.verification import list_kept_copies as list_kept_copies
 from tiering.erasure.verification import verify_erasure as verify_erasure
 from tiering.erasure.verification import verify_erasures as verify_erasures
 from tiering.hooks.loader import load_platform
@@ -301,8 +302,9 @@ def _reapply_together(
         }
         remaining = rounds.run_rounds(stores, plans, locator, erasures, now, actor, WAIT_SECONDS, skipped_keys)
         purge_result = _purge_regions(stores, read_registry(stores, is_synchronized=True), erasures.values())
+        limits = list_kept_copies(stores, locator)
         for person, erasure in erasures.items():
-            proof = asdict(ErasureProof.from_search(remaining[person].found))
+            proof = asdict(ErasureProof.from_search(remaining[person].found, limits))
             outstanding = [*missing_places, *purge_result.outstanding(erasure.request.subject_hash)]
             document = certificate.issue_certificate(
                 stores, erasure, proof, outstanding, now, actor, stays_open=bool(remaining[person].erasable)

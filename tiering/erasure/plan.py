@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from itertools import chain
 from mmap import mmap
 from typing import Any
+from urllib.parse import urlsplit
 
 from tiering.errors import PermanentError
 from tiering.lifecycle.plan import ErasureRequest
@@ -50,6 +51,8 @@ OUT_OF_REACH = (
     "the database that `tiering adopt` copies from, which is never changed and is not copied from again",
     "sample rows in the Prefect artifacts of earlier releases' quarantines, until their flow runs are deleted",
     "journals on the applications' machines (TIERING_JOURNAL_DIR), until they are flushed or deleted",
+    "copies outside the datasets that triggers, functions, subscribers or applications have made",
+    "deleted objects that the storage provider can still restore (soft delete), until its retention ends",
 )
 
 _UNIT_KEY = re.compile(r"/(\d{8})(?:t(\d\d))?-g\d+-[0-9a-f]+\.parquet$")
@@ -229,6 +232,14 @@ class OutstandingPlace:
 
 UNTIL_QUERIED = "`tiering query` can read it, and the erasure is repeated"
 """What ends a failed verification. `reconcile` cannot, because it does not have the ID to query for."""
+
+
+def soft_delete_limits(url: str, bucket: str) -> list[str]:
+    """Name a provider's soft delete if it is on by default. The S3 API lists neither the setting nor such objects."""
+    # Source: https://cloud.google.com/storage/docs/soft-delete
+    if not (urlsplit(url).hostname or "").endswith(".googleapis.com"):
+        return []
+    return [f"the files deleted from {bucket}, which Google Cloud Storage's soft delete keeps for 7 days by default"]
 
 
 def parse_unit_begin(key: str) -> datetime | None:

@@ -32,15 +32,17 @@ from tiering.erasure.plan import (
     OutstandingPlace,
     PersonRows,
     RunningErasure,
+    soft_delete_limits,
 )
 from tiering.erasure.regions import other_regions
 from tiering.erasure.search import list_unsearched
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.stores import table_traces
+from tiering.erasure.stores.derived import list_derived_copies
 from tiering.erasure.stores.file_traces import find_traces
 from tiering.erasure.stores.heaps import read_heap, visit_tables
-from tiering.erasure.stores.postgres import statistics_mentions
+from tiering.erasure.stores.postgres import find_statistics_remedy, statistics_mentions
 from tiering.erasure.stores.table_traces import TracedTable
 from tiering.erasure.tables import list_databases
 from tiering.erasure.witness import query_people
@@ -91,11 +93,20 @@ class ErasureProof:
     unsearched: tuple[OutstandingPlace, ...] = ()
 
     @classmethod
-    def from_search(cls, places: Iterable[PersonRows]) -> ErasureProof:
+    def from_search(cls, places: Iterable[PersonRows], limits: Iterable[str]) -> ErasureProof:
         """Make the proof of an erasure that was applied again. A full scan would also find the person's later rows."""
-        return cls(
-            0, 0, 0, 0, tuple(SubjectMention(item.place, plural(item.row_count, "row")) for item in places), True
-        )
+        hits = tuple(SubjectMention(item.place, plural(item.row_count, "row")) for item in places)
+        return cls(0, 0, 0, 0, hits, True, tuple(limits))
+
+
+def list_kept_copies(stores: Stores, locator: RowLocator) -> list[str]:
+    """Name the copies that the stores keep by themselves, and that an erasure does not change."""
+    limits = []
+    for _, database in list_databases(stores):
+        with database.transaction("list the views of", database.name, read_only=True) as connection:
+            copies = list_derived_copies(connection, locator.survey.subjects.values())
+        limits += [f"what the {copy.kind} {copy.name} has stored from the person's rows" for copy in copies]
+    return limits + soft_delete_limits(stores.objects.endpoint.url, stores.objects.bucket)
 
 
 def verify_erasure(stores: Stores, person: DataSubject) -> ErasureProof:
@@ -132,6 +143,7 @@ class TraceSearch:
         if any(map(has_common_number, locator.people)):
             self._limits.append(NUMBERS_NOT_COVERED)
         self._limits += load_platform().erasure_limits(stores, {person.name for person in locator.people})
+        self._limits += list_kept_copies(stores, locator)
         self._is_resumable = bool(erasures)
 
         # A piece is clean only for these erasures, so their identity is part of every piece's hash.
@@ -210,16 +222,31 @@ class TraceSearch:
             total_bytes = sum(table.heap.size_bytes for table in list_tables(connection))
         progress = Progress("search for traces in", database.name, total_bytes, "piece")
         results = visit_tables(database, list_tables, partial(self._scan_table, database, progress))
+        derived_counts: Counter[tuple[DataSubject, str, str]] = Counter()
         for table, counts in results:
             for (person, column), count in counts.items():
+                if copy := table.derived_copy:
+                    derived_counts[person, copy.name, f"{column} in this {copy.kind}: {copy.remedy}"] += count
+                    continue
                 self._add_hit([person], table.heap.name, f"{plural(count, 'value')} of column {column}")
                 if column == table.subject:
                     self.subject_tables.add((person, table.heap.name))
-        with database.transaction("scan", database.name, read_only=True) as connection:
-            mentions = statistics_mentions(connection, datasets, self._survey.subjects.values(), self._finder.people)
-        for column, people in mentions.items():
-            self._add_hit(people, column, "planner statistics")
+        for (person, place, text), count in derived_counts.items():
+            self._add_hit([person], place, f"{plural(count, 'value')} of column {text}")
+        self._scan_catalog(database)
         return len(results)
+
+    def _scan_catalog(self, database: Postgres) -> None:
+        subjects = self._survey.subjects.values()
+        with database.transaction("scan", database.name, read_only=True) as connection:
+            for copy in list_derived_copies(connection, subjects):
+                if not copy.is_readable:
+                    text = f"this {copy.kind} cannot be scanned: grant our role SELECT on it, and USAGE on its schema"
+                    self._add_hit(self._finder.people, copy.name, text)
+            mentions = statistics_mentions(connection, self._stores.policies.datasets, subjects, self._finder.people)
+            for column, people in mentions.items():
+                remedy = find_statistics_remedy(connection, column)
+                self._add_hit(people, column, f"planner statistics: {remedy}" if remedy else "planner statistics")
 
     def _scan_table(
         self, database: Postgres, progress: Progress, table: TracedTable
@@ -272,6 +299,7 @@ class TraceSearch:
             try:
                 if isinstance(bucket, errors.TieringError):
                     raise bucket
+                self._limits += soft_delete_limits(bucket.endpoint.url, bucket.bucket)
                 extra_versions = [v for v in bucket.versions() if (v.key, v.size, v.etag) not in scanned_keys]
                 with ThreadPoolExecutor(PARALLEL_READS, "erase-proof") as pool:
                     copies = pool.map(partial(self._is_scanned_kms_copy, scanned_keys, bucket), extra_versions)

@@ -8,7 +8,7 @@ statement that does neither, and the others read them from a setting. They are n
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -19,6 +19,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.erasure.bookkeeping import has_common_number
 from tiering.erasure.plan import DataSubject, KeyedRow, SparedRanges, number_ids
+from tiering.erasure.stores.derived import DerivedCopy, list_derived_copies
 from tiering.erasure.stores.heaps import ALL_ROWS, HEAP_COLUMNS, BlockRange, Heap, describe_heap
 from tiering.model import Column, Dataset, Unit
 from tiering.model.subjects import CITEXT, IdType, SubjectColumn, TypedId
@@ -29,12 +30,12 @@ from tiering.stores.postgres.connection import (
     column_list,
     execute,
     fetch,
-    fetch_one,
+    fetch_value,
     identifier,
     map_errors,
 )
 from tiering.stores.postgres.late_guard import bypass_guard
-from tiering.stores.postgres.partitions import period_start, regclass
+from tiering.stores.postgres.partitions import period_start, regclass, relation_exists
 from tiering.stores.postgres.rows.transfer import delete_with_children
 from tiering.stores.postgres.times import as_timestamptz, unit_condition
 from tiering.stores.warm.segments import series_columns
@@ -45,7 +46,10 @@ IN_SCOPE = """c.oid IN (
         SELECT oid FROM pg_class WHERE relnamespace IN (SELECT oid FROM pg_namespace WHERE nspname = ANY(%s))
         UNION SELECT to_regclass(name)::oid FROM unnest(%s::text[]) AS name
         UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) TABLE tree)"""
-"""The relation `c` is ours, an owner's tiered table, or one of their partitions or chunks."""
+"""The relation `c` is ours, an owner's tiered table, a derived copy, or one of their partitions or chunks."""
+_BATCH_TABLES = f"""SELECT to_jsonb(s) ->> 'compress_relid' FROM _timescaledb_catalog.compression_settings s
+                    JOIN pg_class c ON c.oid = s.relid WHERE {IN_SCOPE}"""
+"""The tables with the chunks' compressed batches, which have statistics too. Old versions lack the column."""
 MOVE_ORDER = """array_position('{hot,tiering_stage,warm,tier_trash}', n.nspname::text) NULLS FIRST,
                 NOT c.relispartition, n.nspname, c.relname"""
 """Tables are read in the order in which rows move, so that a row which moves meanwhile is found at its destination."""
@@ -551,26 +555,52 @@ def _run_on_tables(database: Postgres, tables: Sequence[str], statement: Callabl
 def clear_statistics(connection: Connection, columns: Sequence[str]) -> None:
     """Clear the statistics of each `schema.table.column`, because ANALYZE keeps the old ones for an empty table.
 
-    Before PostgreSQL 18 only a superuser can do this, so the verification reports the remaining statistics.
+    Those that the role may not clear stay, and the verification reports them.
     """
-    function_exists = fetch_one(
-        connection, "SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'pg_clear_attribute_stats')"
-    )
-    for column in columns if function_exists and function_exists[0] else ():
+    for column in columns:
+        if find_statistics_remedy(connection, column):
+            continue
+        if connection.server_version < 180000:
+            execute(connection, _delete_statistics_statement(column))
+            continue
         for inherited in (False, True):
             arguments = (*column.split(".", 2), inherited)
             execute(connection, "SELECT pg_clear_attribute_stats(%s, %s, %s, %s)", arguments)
 
 
-def scope_parameters(datasets: Sequence[Dataset]) -> tuple[list[str], list[str]]:
+def find_statistics_remedy(connection: Connection, column: str) -> str | None:
+    """Say how somebody else can clear the statistics of `schema.table.column`; None if our role can."""
+    if connection.server_version < 180000:
+        may_clear = fetch_value(connection, "SELECT has_table_privilege('pg_catalog.pg_statistic', 'DELETE')")
+    else:
+        query = """SELECT has_table_privilege(to_regclass(format('%%I.%%I', %s, %s)), 'MAINTAIN')
+                          OR pg_has_role('pg_database_owner', 'USAGE')"""
+        may_clear = fetch_value(connection, query, column.split(".", 2)[:2])
+    if may_clear:
+        return None
+    statement = _delete_statistics_statement(column).as_string(connection)
+    return f"ANALYZE the table as its owner while it has an uncompressed row, or run as a superuser `{statement}`"
+
+
+def _delete_statistics_statement(column: str) -> sql.Composed:
+    schema, table, name = column.split(".", 2)
+    return sql.SQL(
+        "DELETE FROM pg_statistic USING pg_attribute WHERE (starelid, staattnum) = (attrelid, attnum) "
+        "AND attrelid = to_regclass({}) AND attname = {}"
+    ).format(sql.Literal(regclass(f"{schema}.{table}")), sql.Literal(name))
+
+
+def scope_parameters(datasets: Sequence[Dataset], copies: Sequence[DerivedCopy]) -> tuple[list[str], list[str]]:
     """Return the parameters of `IN_SCOPE`."""
-    return list(SCHEMAS), [regclass(dataset.table) for dataset in datasets if dataset.table]
+    tables = [dataset.table for dataset in datasets if dataset.table]
+    tables += [copy.storage for copy in copies if copy.is_readable]
+    return list(SCHEMAS), list(map(regclass, tables))
 
 
 def statistics_mentions(
     connection: Connection,
     datasets: Sequence[Dataset],
-    subjects: Iterable[SubjectColumn],
+    subjects: Collection[SubjectColumn],
     people: Sequence[DataSubject],
 ) -> dict[str, set[DataSubject]]:
     """Map each `schema.table.column` in scope whose planner statistics contain names to those people.
@@ -587,11 +617,14 @@ def statistics_mentions(
                (SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {})
              AND {}"""
     ).format(sql.SQL(IN_SCOPE), _is_among_names(sql.SQL("value")))
+    schemas, tables = scope_parameters(datasets, list_derived_copies(connection, subjects))
+    if relation_exists(connection, "_timescaledb_catalog.compression_settings"):
+        tables += [name for (name,) in fetch(connection, _BATCH_TABLES, (schemas, tables)) if name]
     owners = {text: person for person in people for text in (*person.text_forms, *person.ids_in(IdType.BYTES))}
     bind_names(connection, owners)
     mentions: dict[str, set[DataSubject]] = {}
     subject_names = {name for subject in subjects for name in (subject.name, *subject.trash_names)}
-    for column, name, text, is_numeric in fetch(connection, statement, scope_parameters(datasets)):
+    for column, name, text, is_numeric in fetch(connection, statement, (schemas, tables)):
         if name in subject_names or not (is_numeric and has_common_number(owners[text])):
             mentions.setdefault(column, set()).add(owners[text])
     return mentions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from psycopg2 import sql
@@ -12,6 +12,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.erasure.bookkeeping import AUDIT_DETAILS, COLUMNS_WITH_NUMBERS, has_common_number
 from tiering.erasure.plan import SHORT_NAME_BYTES_MAX, DataSubject
+from tiering.erasure.stores.derived import DerivedCopy, list_derived_copies
 from tiering.erasure.stores.heaps import HEAP_COLUMNS, BlockRange, Heap
 from tiering.erasure.stores.mentions import MatchRule, MentionFinder
 from tiering.erasure.stores.postgres import (
@@ -52,16 +53,25 @@ class TracedTable:
     heap: Heap
     columns: Sequence[TracedColumn]
     subject: str
+    derived_copy: DerivedCopy | None = None
 
 
 def list_traced_tables(
-    connection: Connection, datasets: Sequence[Dataset], subject_columns: Iterable[SubjectColumn], finder: MentionFinder
+    connection: Connection,
+    datasets: Sequence[Dataset],
+    subject_columns: Collection[SubjectColumn],
+    finder: MentionFinder,
 ) -> list[TracedTable]:
-    """List our tables and the datasets' that have a column which can contain one of the names."""
+    """List our tables, the datasets' and their derived copies, if a column can contain one of the names."""
     subjects: dict[str, str] = {}
     dataset_names = [dataset.name for dataset in datasets]
     for column in subject_columns:
         subjects |= {table.name: table.subject for table in person_tables(connection, column, dataset_names)}
+    copies = list_derived_copies(connection, subject_columns)
+    copies_by_table: dict[str, DerivedCopy] = {}
+    for copy in copies:
+        copies_by_table |= dict.fromkeys([copy.storage, *copy.chunks], copy)
+    subject_names = {name for column in subject_columns for name in (column.name, *column.trash_names)}
     statement = f"""
         SELECT (SELECT json_agg(json_build_array(attname, t.typcategory = 'A', base.typname,
                                 ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = base.oid)) ORDER BY attnum)
@@ -76,21 +86,23 @@ def list_traced_tables(
     if not any(map(_UUID_PART.fullmatch, finder.forms)):
         text_types.remove("uuid")
     tables = []
-    for attributes, *heap_fields in fetch(connection, statement, scope_parameters(datasets)):
+    for attributes, *heap_fields in fetch(connection, statement, scope_parameters(datasets, copies)):
         heap = Heap(*heap_fields)
         subject = subjects.get(heap.name, "")
+        derived_copy = copies_by_table.get(heap.name)
+        id_columns = subject_names if derived_copy else {subject}
         columns = []
         for name, is_array, type_name, labels in attributes or ():
             if type_name == "bytea":
                 columns.append(TracedColumn(name, is_array, True, MatchRule.SUBSTRING))
             elif type_name in text_types or finder.has_any_name(" ".join(labels).encode()):
                 columns.append(TracedColumn(name, is_array, False, MatchRule.WORD))
-            if name == subject and (type_name == "bytea" or not (type_name in _TEXT_TYPES or labels)):
+            if name in id_columns and (type_name == "bytea" or not (type_name in _TEXT_TYPES or labels)):
                 columns.append(TracedColumn(name, is_array, False, MatchRule.VALUE))
             if f"{heap.name}.{name}" == AUDIT_DETAILS and any(map(has_common_number, finder.people)):
                 columns.append(TracedColumn(name, False, False, MatchRule.WORD, "reason"))
         if columns:
-            tables.append(TracedTable(heap, columns, subject))
+            tables.append(TracedTable(heap, columns, subject, derived_copy))
     return tables
 
 
