@@ -13,6 +13,8 @@ from tiering.errors import CorruptCopy, Unsupported
 
 FORMAT_VERSION = 1
 TIMESCALE = "timescaledb"
+BATCH_PARENT_PREFIX = "_timescaledb_internal._compressed_hypertable_"
+"""Up to TimescaleDB 2.28, the parent of the compressed chunks. It has no columns or rows, and a query of it fails."""
 CRON = "pg_cron"
 
 _ENTRY = re.compile(r"(\d+); (\d+) (\d+) (.*)")

@@ -19,7 +19,7 @@ import psycopg2
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.backup.plan.dumps import DumpedDatabase, DumpedExtension
+from tiering.backup.plan.dumps import BATCH_PARENT_PREFIX, DumpedDatabase, DumpedExtension
 from tiering.stores.ledger.survey import read_ledger_state
 from tiering.stores.ledger.units import STEP_GATE
 from tiering.stores.postgres.connection import Postgres, execute, fetch, take_advisory_lock
@@ -212,6 +212,9 @@ def hash_tables(
     for table, columns in fetch(connection, _COLUMNS, (list(tables),)):  # the server has quoted both
         if stop and stop.is_set():
             break
+        if table.startswith(BATCH_PARENT_PREFIX) and not columns:
+            hashes[table] = 0, "0"
+            continue
         query = f'SELECT count(*), sum(hashtextextended(ROW({columns})::text COLLATE "C", 0)) FROM ONLY {table}'
         [(row_count, digest)] = fetch(connection, query)
         hashes[table] = row_count, str(digest or 0)

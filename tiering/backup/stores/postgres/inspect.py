@@ -22,6 +22,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
+from tiering.backup.plan.dumps import BATCH_PARENT_PREFIX
 from tiering.backup.stores.postgres.source_reading import measure_tables
 from tiering.errors import SettingsError
 from tiering.model.backup import lsn_number
@@ -209,6 +210,8 @@ def _inspect_database(connections: list[Any], name: str, piece_blocks: int, find
     else:
         checks.append(partial(_check_indexes, name))
     for relation, kind, block_count, columns in fetch(connection, _RELATIONS):
+        if relation.startswith(BATCH_PARENT_PREFIX) and not columns:
+            continue
         # The count is an estimate, so the last range has no end.
         edges = list(range(piece_blocks, block_count, piece_blocks))
         for blocks in zip([0, *edges], [*edges, None], strict=True):
