@@ -141,6 +141,8 @@ class LocalScratchPostgres(ScratchPostgres):
             hint = f"Install PostgreSQL {major} on this machine."
             raise SettingsError("start", str(directory), f"PostgreSQL {major} is not installed", hint)
         settings = SETTINGS | (SETTINGS_OF_17 if major >= 17 else {})
+        if major < 15:
+            del settings["archive_library"]  # an unknown setting keeps a server from starting
         settings |= {"port": str(port), "hba_file": str(hba), "unix_socket_directories": str(private_dir)}
         settings["data_directory"] = str(directory.absolute())
         settings["max_prepared_transactions"] = _read_prepared_max(programs, directory, log)
