@@ -33,7 +33,10 @@ BUDGET ?= 10
 # One of the 8 parts of all tests, for `make test-all`, `test-slow`, `durations` and `guards`.
 SHARD ?=
 SHARDED := $(if $(SHARD),--shard $(SHARD))
-# Minutes after which `make test-slow` starts no further test. Empty: never.
+# The name of this run in tests/skips.tsv, `ci` or `timescale`: any skip that the file does not allow then fails it.
+STRICT ?= $(if $(SHARD),ci)
+SKIPS := $(if $(STRICT),--strict-skips=$(STRICT))
+# Minutes after which `make test-slow` and `test-all` start no further test; the latter then fails. Empty: never.
 DEADLINE ?=
 # Minutes for which `make soak` writes, before its final checks.
 MINUTES ?= 20
@@ -104,7 +107,7 @@ check: $(TEST_STAMP) ## check format, lint, types, structure and the site, and r
 	echo "== mypy"; $(PY) -m mypy
 	echo "== the manual's site"; $(PY) -m mkdocs build --strict
 	echo "== structure, pure tests and compatibility with earlier releases"
-	$(PY) -m pytest -q $(PURE)
+	$(PY) -m pytest -q $(SKIPS) $(PURE)
 
 docs: $(TEST_STAMP) ## regenerate docs/reference/commands.md from the help texts, and prefect.yaml from the policy
 	@$(PY) -m tests.cli.reference
@@ -129,7 +132,7 @@ if [ -z "$$T" ]; then set -- --durations=10 -n $(JOBS) --no-loadscope-reorder $(
 elif [ -e "$${T%%::*}" ]; then set -- "$$T"; \
 else set -- -k "$$T"; \
 fi; \
-exec $(PY) -m tests.support.reaper $(PY) -m pytest -q "$$@"
+exec $(PY) -m tests.support.reaper $(PY) -m pytest -q $(SKIPS) "$$@"
 endef
 
 # An explicit path includes its slow tests.
@@ -138,7 +141,7 @@ test: $(TEST_STAMP) ## test moves, backups, recovery and their guards on real se
 
 test-all: $(TEST_STAMP) ## run all tests, including slow ones, with random seeds (T=path_or_feature, SHARD=1 to 8)
 	@export SEED="$${SEED:-random}"
-	$(PYTEST) $(SHARDED)
+	$(PYTEST) $(SHARDED) $(if $(DEADLINE),--deadline=$(DEADLINE) --require-complete)
 
 test-slow: $(TEST_STAMP) ## run the tests of the changed code for about BUDGET minutes, and also a SHARD if one is given
 	@$(PYTEST) $(STOP_HANGS) $(SHARDED) --changed $$(awk 'BEGIN {print 120 * $(BUDGET)}') $(if $(DEADLINE),--deadline=$(DEADLINE))
@@ -219,9 +222,9 @@ $(ENGINES)/pgbouncer:
 	printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' "$$PWD"/debian/usr/{lib/*-linux-gnu,sbin/pgbouncer} > pgbouncer
 	chmod +x pgbouncer
 
-$(ENGINES)/postgres-14: | $(ENGINES)/etcd
-	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/postgresql" --channel conda-forge postgresql=14
-	ln -sf postgresql/bin/postgres $@
+$(ENGINES)/postgres-%: | $(ENGINES)/etcd
+	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/postgresql-$*" --channel conda-forge postgresql=$*
+	ln -sf postgresql-$*/bin/postgres $@
 
 # With the feature compatibility version 4.4, it writes the oplog of TradingAgents-CN's server.
 $(ENGINES)/mongod-5.0: | $(ENGINES)/etcd
@@ -240,14 +243,24 @@ $(ENGINES)/pgbackrest:
 	rm -rf ./*.deb usr/lib/postgresql/*/lib/{bitcode,llvmjit*} usr/share/{doc,locale}
 	ln -sf backrest/usr/bin/pgbackrest ..
 
-engines: $(ENGINES)/pgbackrest $(ENGINES)/pgbouncer $(ENGINES)/postgres-14 $(ENGINES)/mongod-5.0
-engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool $(ENGINES)/minio ## run the tests that need Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
+# The extension and its program, for that PostgreSQL.
+$(ENGINES)/backrest/repack: | $(ENGINES)/pgbackrest
+	@cd $(ENGINES)
+	apt=(-qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
+	apt-get "$${apt[@]}" download "postgresql-$$(ls backrest/usr/lib/postgresql)-repack"
+	dpkg --extract postgresql-*-repack_*.deb backrest && touch backrest/repack
+
+engines: $(ENGINES)/backrest/repack $(ENGINES)/pgbouncer $(addprefix $(ENGINES)/postgres-,14 15 16 17) $(ENGINES)/mongod-5.0
+engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool $(ENGINES)/minio ## run the tests that need PostgreSQL 14 to 17, Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
-	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
+	$(PY) -m pytest -q -n 2 --strict-skips=engines tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
 	  tests/flows/test_pgbackrest.py tests/backup/mongo/test_old_oplog.py tests/tradingagents/test_pitr.py \
 	  tests/recovery/test_logical_backups.py::test_a_lost_server_is_drilled_and_recovered_with_every_row \
+	  tests/matrix/test_journeys.py \
+	  tests/backup/test_older_postgres.py::test_{a_backup_is_proven_and_restored_to_the_row,incremental_backup_is_refused_where_the_server_cannot_take_one} \
+	  tests/lifecycle/rows/test_space.py::test_pg_repack_{is_used_where_installed_and_is_no_migration,outlasts_the_owners_timeouts_but_not_an_endless_transaction} \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 client: $(STAMP) ## build the wheel of tiering-client in build/
@@ -256,7 +269,7 @@ client: $(STAMP) ## build the wheel of tiering-client in build/
 
 installed: $(TEST_STAMP) ## install both wheels and a Git URL, and follow the manual with them (FULL=1: the client's extras)
 	@$(VENV)/bin/tiering servers install >/dev/null
-	$(PY) -m pytest -q -s $(if $(FULL),,-m 'not slow') tests/installed/first_run.py tests/installed/light_client.py
+	$(PY) -m pytest -q -s $(SKIPS) $(if $(FULL),,-m 'not slow') tests/installed/first_run.py tests/installed/light_client.py
 
 ON_ENGINE = $(PY) -m tests.compose $(if $(PULL),--pull) $(if $(KEEP),--keep) $(PY) -m pytest -q -s -x --tb=short -k "$$T"
 

@@ -32,7 +32,7 @@ from tiering.cli.output import PIPE_COLUMNS
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
-pytest_plugins = ["tests.support.durations", "tests.support.selection"]
+pytest_plugins = ["tests.support.durations", "tests.support.selection", "tests.support.skips"]
 _numbers = itertools.count(1)
 
 PREFECT_TESTS = ("tests/flows/", "tests/history/test_histories.py", "tests/twin/")

@@ -1,8 +1,10 @@
 """The shards together are every test, `make test` keeps its budget, and a run that is cut short says so."""
 
+import ast
 import os
 import re
 import sys
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ import yaml
 
 from tests.support.durations import TOTALS, read_costs
 from tests.support.selection import SHARDS, choose_for_changes, read_file_costs, read_quick_files, split_into_shards
+from tests.support.skips import EVERYWHERE, NOWHERE, RUNS, read_skips
 from tests.support.wait import run_program
 
 ROOT = Path(__file__).parents[1]
@@ -25,7 +28,17 @@ COSTS = {MONGO: 20, LAKE: 10, REACH: 30, CLIENT: 5}
 
 def run_pytest(directory, *options):
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.support.selection", *options]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-p",
+        "tests.support.selection",
+        "-p",
+        "tests.support.skips",
+        *options,
+    ]
     return run_program(command, directory, environment)
 
 
@@ -85,6 +98,54 @@ def test_nothing_starts_after_the_deadline_and_the_rest_is_named(tmp_path):
     late = run_pytest(tmp_path, "--deadline", "0")
     assert late.returncode == 0
     assert "not reached: test_late.py (2)" in late.stdout
+    assert run_pytest(tmp_path, "--deadline", "0", "--require-complete").returncode == 1
     in_time = run_pytest(tmp_path, "--deadline", "1000")
     assert in_time.returncode == 1
     assert "not reached" not in in_time.stdout
+
+
+@pytest.mark.parametrize(
+    ("source", "options", "exit_code"),
+    [
+        ("def test_a(): pytest.skip('a new reason')", "", 0),
+        ("def test_a(): pytest.skip('a new reason')", "--strict-skips=ci -p xdist -n 1", 1),
+        ("pytest.importorskip('absent')", "--strict-skips=ci --changed 1", 1),
+        ("def test_a(): pytest.skip('needs mongos')", "--strict-skips=ci", 1),
+        ("def test_a(): pytest.skip('needs Valkey 9')", "--strict-skips=engines", 1),
+        (
+            "@pytest.mark.skipif(True, reason='needs two cores')\ndef test_a(): pass\n"
+            "def test_b(): pytest.skip('needs Valkey 9')",
+            "--strict-skips=ci --deadline 1000 --require-complete -p xdist -n 2",
+            0,
+        ),
+    ],
+    ids=["bare", "unlisted", "module", "required everywhere", "required here", "listed"],
+)
+def test_a_skip_fails_unless_it_is_listed_for_the_run(tmp_path, source, options, exit_code):
+    (tmp_path / "test_skip.py").write_text(f"import pytest\n{source}\n")
+    done = run_pytest(tmp_path, *options.split())
+    assert done.returncode == exit_code, done
+    assert ("does not allow" in done.stdout) == bool(exit_code)
+
+
+def find_skip_patterns(source):
+    """Yield the reason of each skip, with `*` for what is computed."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Call) and re.fullmatch(r"pytest\.(mark\.)?skip(if)?", ast.unparse(node.func)):
+            reason = {keyword.arg: keyword.value for keyword in node.keywords}.get("reason") or node.args[0]
+            parts = reason.values if isinstance(reason, ast.JoinedStr) else [reason]
+            yield "".join(part.value if isinstance(part, ast.Constant) else "*" for part in parts)
+
+
+def test_the_table_of_skips_matches_the_tests():
+    """Otherwise a new reason would fail only when its shard has its turn."""
+    reasons = read_skips()
+    assert set(reasons.values()) <= {*RUNS, EVERYWHERE, NOWHERE}
+    used_reasons = set()
+    for path in ROOT.glob("tests/**/*.py"):
+        source = path.read_text()
+        for pattern in find_skip_patterns(source) if re.search(r"\.skip(if)?\(", source) else ():
+            matches = {reason for reason in reasons if fnmatchcase(reason, pattern)}
+            assert matches, f"add the reason of {path.name} to tests/skips.tsv: {pattern}"
+            used_reasons |= matches
+    assert used_reasons == set(reasons)

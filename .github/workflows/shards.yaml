@@ -16,6 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         shard: [1, 2, 3, 4, 5, 6, 7, 8]
+        python: ["3.11", "3.14"] # the oldest and the newest
     steps:
       - uses: actions/checkout@v4
         with:
@@ -23,12 +24,13 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - uses: actions/cache@v4
         with:
           path: ~/.cache/tiering
           key: servers-${{ hashFiles('tiering/embedded/install/locks/*.json') }}
-      - run: make test-all SHARD=${{ matrix.shard }} # with a fresh seed, which it prints
+      # With a fresh seed, which it prints. Tests that the deadline leaves out are named, and fail the job.
+      - run: make test-all SHARD=${{ matrix.shard }} PYTHON=python${{ matrix.python }} DEADLINE=75
 
   # tiering/stores/objects/headers.py uses private attributes, and an installation may get any botocore 1.x.
   newest-botocore:

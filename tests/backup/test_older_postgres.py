@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.older_postgres import MAJORS, older_postgres
+from tests.support.servers.stock_postgres import find_fetched, on_path
 from tests.support.setups.postgres_backup import KEY, MEMORY, ArchivedPostgres
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -33,7 +34,7 @@ def world_of(url: Callable[[str], str], bucket: Path) -> ArchivedPostgres:
 
 @pytest.fixture(scope="module", params=MAJORS)
 def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ArchivedPostgres]:
-    with older_postgres(request.param, MEMORY) as url:
+    with on_path(find_fetched(request.param)), older_postgres(request.param, MEMORY) as url:
         found = world_of(url, tmp_path_factory.mktemp("bucket"))
         found.execute("CREATE TABLE entries (id bigint PRIMARY KEY, made timestamptz DEFAULT clock_timestamp())")
         found.execute("CREATE TABLE parted (id bigint PRIMARY KEY) PARTITION BY RANGE (id)")

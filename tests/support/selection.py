@@ -136,6 +136,11 @@ class Deadline:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._reached.add(report.nodeid)
 
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        is_incomplete = not self._reached.issuperset(self._selected)
+        if is_incomplete and session.config.option.require_complete and session.exitstatus == pytest.ExitCode.OK:
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         left = Counter(file_of(nodeid) for nodeid in self._selected if nodeid not in self._reached)
         if left:
@@ -150,6 +155,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--shard", type=int, choices=SHARDS, help="only this part of all files")
     parser.addoption("--changed", type=float, metavar="SECONDS", help="the changed code's files, up to this CPU time")
     parser.addoption("--deadline", type=float, metavar="MINUTES", help="start no test after so many minutes")
+    parser.addoption("--require-complete", action="store_true", help="fail if the deadline leaves out a test")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,6 +1,7 @@
 """Disk space on real servers: estimates, the budgets, the vacuum after the sweep, and `tiering shrink`."""
 
 import random
+import shutil
 from contextlib import closing
 from datetime import timedelta
 
@@ -8,10 +9,13 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.servers.older_postgres import older_postgres
+from tests.support.servers.pgbackrest import installed_programs
+from tests.support.servers.stock_postgres import on_path
 from tests.support.setups.document_dataset import NewsInstallation
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
 from tests.support.wait import wait_until
+from tiering.backup.stores.postgres.programs import major_version
 from tiering.context import open_current_stores
 from tiering.errors import NoProgress
 from tiering.lifecycle.api import begin_moves, plan_dataset
@@ -156,9 +160,23 @@ def test_moves_wait_for_a_slot_and_for_the_archive(open_shop, packaged_server):
     assert waiting(run(shop)) == (0, 0)
 
 
+@pytest.fixture
+def repack_server(request, fresh_settings):
+    """Like `packaged_server`, from the packages of `make engines` if they are there."""
+    if not shutil.which("postgres-14"):
+        yield request.getfixturevalue("packaged_server")
+        return
+    with (
+        installed_programs() as programs,
+        on_path(programs),
+        older_postgres(major_version(programs), programs=programs) as url,
+    ):
+        yield fresh_settings.model_copy(update=dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(url("shop"))))
+
+
 @pytest.mark.slow
-def test_pg_repack_is_used_where_installed_and_is_no_migration(open_shop, packaged_server):
-    shop = open_shop(PARENT_AND_CHILD, settings=packaged_server)
+def test_pg_repack_is_used_where_installed_and_is_no_migration(open_shop, repack_server):
+    shop = open_shop(PARENT_AND_CHILD, settings=repack_server)
     if not shop.sql("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_repack'"):
         pytest.skip("pg_repack is not installed here")
     shop.sql("CREATE EXTENSION pg_repack")
@@ -173,8 +191,8 @@ def test_pg_repack_is_used_where_installed_and_is_no_migration(open_shop, packag
 
 
 @pytest.mark.slow
-def test_pg_repack_outlasts_the_owners_timeouts_but_not_an_endless_transaction(packaged_server, monkeypatch, caplog):
-    with closing(Postgres(packaged_server.hot_pg_url, "hot")) as database:
+def test_pg_repack_outlasts_the_owners_timeouts_but_not_an_endless_transaction(repack_server, monkeypatch, caplog):
+    with closing(Postgres(repack_server.hot_pg_url, "hot")) as database:
         with database.transaction("create", "a table") as connection:
             if not fetch(connection, "SELECT FROM pg_available_extensions WHERE name = 'pg_repack'"):
                 pytest.skip("pg_repack is not installed here")

@@ -47,8 +47,9 @@ include_dir "hba.d"
 class DebianServer(ExitStack):
     """`tiering` is its superuser, and `backups` has the privileges that the manual lists."""
 
-    def __init__(self):
+    def __init__(self, programs=None):
         super().__init__()
+        self.programs = programs or find_postgres_bin()
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="tiering-deb-")))
         self.data = self.directory / "data"
         self.etc = self.directory / "etc"
@@ -98,4 +99,4 @@ class DebianServer(ExitStack):
     def _command(self, name, *words):
         log = self.directory / f"{name}.log"
         environment = bare_environment(self.directory)
-        return ServerCommand(name, [find_postgres_bin() / name, *words], log, environment, self.directory, True)
+        return ServerCommand(name, [self.programs / name, *words], log, environment, self.directory, True)
