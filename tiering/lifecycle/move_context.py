@@ -156,7 +156,7 @@ class MoveContext:
         """Detach a unit from the warm table and trash it, in the commit's transaction. `kind` ends the trash name."""
         name = partitions.trash_table(self.unit, self.record.move_id, kind)
         location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
-        self.record_trash(connection, "warm", location, unit.size_bytes)
+        self.record_trash(connection, "warm", location, partitions.size_bytes(connection, location))
 
 
 def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Column, ...]:

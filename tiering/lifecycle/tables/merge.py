@@ -166,7 +166,7 @@ def swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitR
     trash = partitions.trash_table(context.unit, context.record.move_id, "old")
     new = swap_warm(context.stores, connection, context.dataset, old_copy, staged, trash)
     if old_copy.tier is Tier.WARM:
-        context.record_trash(connection, "warm", trash, old_copy.size_bytes)
+        context.record_trash(connection, "warm", trash, partitions.size_bytes(connection, trash))
     return context.advance(connection, State.COMMITTED, target=new.location, bytes_after=new.size_bytes)
 
 
@@ -197,7 +197,7 @@ def _retire_table(context: MoveContext, connection: Connection, table: str, kind
     if partitions.relation_exists(connection, table):
         trash = partitions.trash_table(context.unit, context.record.move_id, kind)
         partitions.rename_table(connection, table, trash)
-        context.record_trash(connection, "warm", trash)
+        context.record_trash(connection, "warm", trash, partitions.size_bytes(connection, trash))
 
 
 def _stage_late_rows(context: MoveContext) -> str:

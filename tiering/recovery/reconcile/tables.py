@@ -155,7 +155,7 @@ class TableReconcileRun(ReconcileRun):
     def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
         """Detach the table into the trash."""
         table = self.stores.warm_tables.take(connection, self.dataset, old, self.trash_name(connection, unit))
-        self.put_in_trash(connection, unit, "warm", table, old.size_bytes)
+        self.put_in_trash(connection, unit, "warm", table, partitions.size_bytes(connection, table))
 
     def take_back_warm(self, untier: MoveRecord) -> bool:
         """Attach the trashed table again."""
