@@ -43,7 +43,7 @@ def untier(
         tiering untier market_bars --from 2024-01-01 --to 2024-02-01
         tiering untier market_bars --resume-tiering
     """
-    from tiering.lifecycle import find_subscriber_conflicts, list_tiered_units, resume_tiering, untier_dataset
+    from tiering.lifecycle import find_untier_obstacles, list_tiered_units, resume_tiering, untier_dataset
     from tiering.lifecycle.planning import require_dataset
     from tiering.settings import load_settings
     from tiering.tradingagents.gateway.api import windows_of
@@ -67,7 +67,7 @@ def untier(
             return
         if dry_run:
             units = list_tiered_units(stores, target, *bounds)
-            conflicts = find_subscriber_conflicts(stores, target, [entry.unit for entry in units if entry.row_count])
+            conflicts = find_untier_obstacles(stores, target, [entry.unit for entry in units if entry.row_count])
             output.notes(f"It would be refused: {conflict.cause}. {conflict.remedy}" for conflict in conflicts)
         else:
             with output.progress(f"untier {dataset}") as advance:

@@ -47,9 +47,9 @@ from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
-from tiering.stores.postgres.compressed_writes import skip_invalidation
 from tiering.stores.postgres.connection import identifier, map_errors
 from tiering.stores.postgres.copy import stream_table, write_rows
+from tiering.stores.postgres.hypertables.compressed_writes import skip_invalidation
 from tiering.stores.postgres.matching import read_row_filter
 from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.rows.transfer import datasets_in_batch
@@ -121,6 +121,8 @@ class TableDeletion(DeletionEffects):
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
+        with context.hot_transaction(connection) as hot:
+            trash.set_size(connection, "hot", _trash_table(context), partitions.size_bytes(hot, _trash_table(context)))
         stage = partitions.stage_table(context.unit, "rows")
         _unit_rows(context, connection).drop_stage(partitions.stage_table(context.unit, "late"))
         if context.record.row_count:
@@ -141,7 +143,10 @@ class TableDeletion(DeletionEffects):
                 child_move = replace(context.record, unit=replace(context.unit, dataset=child.name))
                 child_context = replace(context, dataset=child, record=child_move)
                 children[_trash_table(child_context)] = _unit_rows(child_context, hot)
-            return rows.delete_unchanged(target.versions, _trash_table(context), children)
+            count = rows.delete_unchanged(target.versions, _trash_table(context), children)
+            for table in (_trash_table(context), *children):
+                trash.set_size(connection, "hot", table, partitions.size_bytes(hot, table))
+            return count
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""

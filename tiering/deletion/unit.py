@@ -32,8 +32,8 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_de
 from tiering.stores.ledger.units import append_audit, read_unit
 from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.compressed_writes import recompress_afterwards
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+from tiering.stores.postgres.hypertables.compressed_writes import recompress_afterwards
 
 
 def deletion_effects_of(dataset: Dataset) -> DeletionEffects:

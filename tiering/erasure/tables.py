@@ -42,8 +42,8 @@ from tiering.stores.ledger.takeover import reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.compressed_writes import recompress_afterwards, skip_invalidation
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute
+from tiering.stores.postgres.hypertables.compressed_writes import recompress_afterwards, skip_invalidation
 
 
 class TableErasure:

@@ -22,7 +22,7 @@ A table's unit goes from the warm tier to the lake through:
 6. `change_files` in tiering/stores/lake/commit.py, which commits to the Iceberg table.
 
 A hot table has one of three layouts (schema/table_layout.py): partitions that tiering manages, the owner's partitions,
-or ordinary rows. Each has its own seal (tables/seal.py).
+or ordinary rows. Each has its own seal (tables/seal.py). A hypertable's chunks leave by tables/chunk_export.py.
 """
 
 from lazy_loader import attach_stub

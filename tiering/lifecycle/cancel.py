@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
@@ -13,11 +14,14 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, Tier, Transition
 from tiering.model.buckets import is_object_url
 from tiering.stores.ledger import takeover
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.objects.answers import is_class_refused
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+
+log = logging.getLogger(__name__)
 
 
 def cancel_move(context: MoveContext, connection: Connection, reason: str) -> None:
@@ -37,6 +41,19 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
     context.audit(connection, "cancel", transition=move.transition, reason=reason)
     if record and record.tier is Tier.WARM:
         effects.recount(context, connection, record.unit)
+
+
+def cancel_outdated_move(context: MoveContext, reason: str) -> MoveRecord:
+    """End a leased move whose source has changed. Its `problem` makes the run plan the unit again."""
+    log.warning("starting again move=%s cause=%s", context.record, reason)
+    details = MoveDetails(outdated_at=context.now)
+    with context.commit() as connection:
+        state = context.record.state
+        record = context.advance(
+            connection, state, row_count=0, bytes_before=0, bytes_after=0, problem=reason, details=details
+        )
+        cancel_move(context.with_record(record), connection, reason)
+    return context.stores.ledger.read_move(record.move_id)
 
 
 @contextmanager

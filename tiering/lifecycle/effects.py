@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
+from tiering.errors import TransientError
+
 if TYPE_CHECKING:  # slow imports, which a survey of files must not pay for
     from tiering.lifecycle.checkpoints import CheckpointReport
     from tiering.lifecycle.move_context import MoveContext
     from tiering.stores.ledger.records import MoveRecord
+
+
+class SourceChanged(TransientError):
+    """A source that stays writable has changed since its seal. The move is cancelled, and its unit is planned again."""
 
 
 class TransitionEffects(Protocol):

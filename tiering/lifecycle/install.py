@@ -41,14 +41,15 @@ from tiering.lifecycle.schema.table_layout import (
 from tiering.lifecycle.schema.value_changes import read_change_state, record_changes, record_lost_columns
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.model.kinds import select_by_kind
+from tiering.model.text import plural
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.columns import (
     WantedColumn,
     are_columns_synced,
+    find_type_changes,
     sync_columns,
     sync_defaults,
-    would_change_types,
 )
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
@@ -64,6 +65,7 @@ from tiering.stores.postgres.connection import (
     fetch_one,
     take_advisory_lock,
 )
+from tiering.stores.postgres.hypertables.chunks import list_chunks
 from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.postgres.ownership import create_schemas, find_reserved_names
@@ -398,7 +400,21 @@ def _update_companions(
 ) -> None:
     """Apply the hot table's schema to its companions. Widening a type requires that no view uses it."""
     outdated = [(table, columns) for table, columns in companions if not are_columns_synced(connection, table, columns)]
-    if any(would_change_types(connection, table, columns) for table, columns in outdated):
+    retyped = {table: find_type_changes(connection, table, columns) for table, columns in outdated}
+    if warm_columns := retyped.get(partitions.warm_parent(dataset.name)):
+        _require_no_columnstore(connection, dataset, warm_columns)
+    if any(retyped.values()):
         release_tables(connection, dataset)
     for table, columns in outdated:
         sync_columns(connection, table, columns)
+
+
+def _require_no_columnstore(connection: Connection, dataset: Dataset, retyped: Sequence[WantedColumn]) -> None:
+    """Raise SchemaMismatch if the warm tier has compressed chunks, in which TimescaleDB cannot change a type."""
+    warm_chunks = list_chunks(connection, dataset, partitions.warm_parent(dataset.name))
+    if chunks := [chunk for chunk in warm_chunks if chunk.is_compressed]:
+        changes = ", ".join(f"{column.name} to {column.pg_type}" for column in retyped)
+        cause = f"TimescaleDB cannot change {changes} in {plural(len(chunks), 'compressed warm unit')}"
+        untier = f"tiering untier {dataset.root.name} --from {chunks[0].begin:%FT%RZ} --to {chunks[-1].end:%FT%RZ}"
+        hint = f"Run `{untier}`, which needs their uncompressed size, and then the same with `--resume-tiering`."
+        raise errors.SchemaMismatch("follow columns of", dataset.name, cause, hint)

@@ -128,6 +128,11 @@ class _TableKind(DatasetKind):
 
         return TRANSITIONS
 
+    def effects_of(self, context: MoveContext) -> TransitionEffects:
+        from tiering.lifecycle.tables.chunk_export import ChunkExport, exports_chunks
+
+        return ChunkExport() if exports_chunks(context) else super().effects_of(context)
+
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         if context.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
             return _with_lake(context.record, frozenset())

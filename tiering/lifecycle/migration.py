@@ -18,6 +18,7 @@ from tiering.stores.ledger.columns import known_columns, put_columns, tagged_col
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
+from tiering.stores.postgres.hypertables.compressed_copy import expand_copy
 
 
 def begin_migration(stores: Stores) -> list[str]:
@@ -31,6 +32,9 @@ def begin_migration(stores: Stores) -> list[str]:
         with database.transaction("begin a migration of", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             take_advisory_lock(connection, "tiering.install")
             tables = enum_columns.list_detached_tables(connection)
+            for table in tables:
+                if enum_columns.list_enum_columns(connection, table):
+                    expand_copy(connection, table)
             recorded_names = dict[str, str]()
             for dataset in datasets:
                 companions = _list_companions(connection, dataset)

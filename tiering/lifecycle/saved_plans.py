@@ -148,7 +148,7 @@ def make_plans(
         plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), dataset_pins)
         plan = align_with_family(stores, plan, residences)
         surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, dataset_pins, plan))
-        dataset_costs = estimate_costs(stores, dataset, plan.moves, residences)
+        dataset_costs = estimate_costs(stores, dataset, plan.moves, residences, plan.now)
         costs |= dataset_costs
         if wait := predict_wait(stores, plan, dataset_costs):
             waits.append(wait)

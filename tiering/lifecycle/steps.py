@@ -20,11 +20,16 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.cancel import cancel_if_class_is_refused
+from tiering.lifecycle.cancel import cancel_if_class_is_refused, cancel_outdated_move
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.effects import CheckedTransitionEffects, SinglePassTransitionEffects, TransitionEffects
+from tiering.lifecycle.effects import (
+    CheckedTransitionEffects,
+    SinglePassTransitionEffects,
+    SourceChanged,
+    TransitionEffects,
+)
 from tiering.lifecycle.integrity import marks, validation_results
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
@@ -157,7 +162,7 @@ def run_step(
                 if will_commit and context.record.transition is Transition.EXPIRE:
                     check_holds()
                 guard_before_effects.check_marks(guarded_stores, advances=will_commit and bool(guarded_stores))
-                results[move_id] = _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
+                results[move_id] = _run_move_step(context, step)
 
         # The commit step ends by retiring the sources. That includes the moves that an earlier run committed, because
         # it may have been killed at this point.
@@ -226,9 +231,8 @@ def _effects_of(context: MoveContext) -> TransitionEffects:
     return kind_of(context.dataset).effects_of(context)
 
 
-def _checkpoint_of(context: MoveContext) -> Callable[[MoveContext], CheckpointReport] | None:
+def _checkpoint_of(effects: TransitionEffects) -> Callable[[MoveContext], CheckpointReport] | None:
     """Return what the check step runs; None if the transition has no checkpoint."""
-    effects = _effects_of(context)
     if isinstance(effects, SinglePassTransitionEffects):
         return effects.check_and_copy
     return effects.check if isinstance(effects, CheckedTransitionEffects) else None
@@ -241,12 +245,19 @@ def _copy_unless_copied(context: MoveContext) -> MoveRecord:
         return _effects_of(context).copy(context)
 
 
+def _run_move_step(context: MoveContext, step: MoveStep) -> StepResult:
+    try:
+        return _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
+    except SourceChanged as exc:
+        return StepResult(retry_conflicts(cancel_outdated_move, context, exc.cause))
+
+
 def _run_checkpoint(context: MoveContext) -> StepResult:
     """Run the checkpoint of a sealed move, and quarantine the move if it fails."""
     record = context.record
     if record.state is not State.SEALED or record.details.is_checked:
         return StepResult(record)
-    if (checkpoint := _checkpoint_of(context)) is None:
+    if (checkpoint := _checkpoint_of(_effects_of(context))) is None:
         return StepResult(record)
     started_at = time.perf_counter()
     try:
@@ -299,7 +310,7 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
             state.lower(), str(record), f"the move is {record.state}, not {previous_state}", "Run the steps in order."
         )
     effects = _effects_of(context)
-    has_checkpoint = _checkpoint_of(context) is not None
+    has_checkpoint = _checkpoint_of(effects) is not None
     if step is MoveStep.COPY and has_checkpoint and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
 

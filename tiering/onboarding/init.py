@@ -44,6 +44,7 @@ from tiering.stores.mongo.obstacles import find_obstacles, find_type_obstacles, 
 from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, map_errors
+from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.ownership import find_foreign_names
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.rows.links import drop_constraints_hint
@@ -166,7 +167,13 @@ class _Inspection:
         datasets = parse_policies(trial_policy(candidate), "the draft").datasets
         candidate.days = database.count_days(datasets[0])
         candidate.row_count = round(sum(candidate.days.values()))
+        chunks = hypertable.list_chunks(database.connection, datasets[0])
+        candidate.chunk_unit = hypertable.find_fitting_unit(chunks)
+        if candidate.chunk_unit and hypertable.list_batch_tables(chunks):
+            candidate.exports_chunks = hypertable.can_drop_chunks(database.connection, table)
         self._complete_entry(candidate, time)
+        if chunks:  # the findings of a hypertable depend on its unit and age
+            datasets = parse_policies(trial_policy(candidate, self.age), "the draft").datasets
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset, datasets))
             _add_inventory(database, member, dataset)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import Enum, IntEnum, auto
 from fnmatch import fnmatchcase
 
@@ -91,6 +91,12 @@ _ALWAYS = (OBSTACLE, OBSTACLE, OBSTACLE)
 _OF_ROWS = (OBSTACLE, HARMLESS, HARMLESS)
 _OF_PARTITION = (HARMLESS, HARMLESS, OBSTACLE)
 _SKIP_REMEDY = f"Give it the clause `{SKIP_TRIGGER}`."
+_RETENTION_JOB = ItemKind(
+    _OF_ROWS,
+    "TimescaleDB drops chunks of {table} after {detail}, also if they have not moved or have returned",
+    "Call remove_retention_policy() for the table.",
+    "it may drop them",
+)
 
 _PRESERVED_KINDS = (
     *("own index", "own pg_type", "own pg_attrdef", "own pg_constraint", "own pg_trigger", "own pg_policy"),
@@ -176,6 +182,16 @@ KINDS = {
     "other pg_policy": ItemKind(
         (WARNING, WARNING, OBSTACLE), "the {name} reads {table}, and will not find rows that have left",
         "Make sure that it then grants no further access, and that it names no single partition."),
+    # TimescaleDB's jobs
+    "long refresh": ItemKind(
+        _OF_ROWS, "the continuous aggregate {name} refreshes ranges older than {detail}, and can lose those that move",
+        "Give its refresh policy a start_offset of at most {detail}.", "it may lose them"),
+    "manual refresh": ItemKind(
+        _OF_ROWS, "the continuous aggregate {name} has no refresh policy, and a manual refresh can lose what has moved",
+        "Give it a refresh policy with a start_offset of at most {detail}.", "you refresh no older range"),
+    "retention job": _RETENTION_JOB,
+    # Pausing moves that are ahead of the job would hand their rows to it.
+    "late retention job": replace(_RETENTION_JOB, verdicts=(DOUBT, HARMLESS, HARMLESS)),
     # Replication
     "subscription": ItemKind(
         _ALWAYS, "the subscription {name} writes to {table}, and its updates and deletes would miss moved rows",

@@ -35,6 +35,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import Postgres, column_list, execute, fetch, identifier
+from tiering.stores.postgres.hypertables.chunks import require_no_dropped_chunk
 from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.row_security import require_every_row
 from tiering.stores.postgres.rows.children import columns_equal, has_ancestors, hot_relation
@@ -115,6 +116,8 @@ def load_rows(
     reader = _PlaceReader(engine, hot, scan, "late", progress, stores.hot, snapshot.end)
     hiding_rows = reader.fill_late(list(_late_rows(hot, scan, late)), choice.departed_until)
     catalog.require_not_replaced(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
+    if scan.dataset.table in late:
+        require_no_dropped_chunk(hot, scan.dataset.table)
     hot_tables = tables_with_pages(hot, choice.hot)
     reader = replace(reader, place="hot")
     reader.fill(reader.read_matching_rows([identifier(table) for table in hot_tables]))

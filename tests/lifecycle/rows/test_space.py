@@ -289,3 +289,30 @@ def test_a_collection_shrinks_with_any_url_options_or_says_why_not(site, no_snap
         has_shrunk = measure_collection(server, "images")[0] < 3e6
     assert has_shrunk or options
     assert ("images keeps its free space" in caplog.text) != has_shrunk
+
+
+@pytest.mark.slow
+def test_the_disk_budget_holds_for_rows_that_the_statistics_lack(open_shop):
+    shop = open_shop(EVENTS)
+    rows = """INSERT INTO events SELECT n, n, timestamptz '{}Z' + n % 600 * interval '1 h'
+              FROM generate_series({}, {}) n"""
+    shop.own("ALTER TABLE events SET (autovacuum_enabled = off); DELETE FROM events; CREATE INDEX ON events (at)")
+    shop.own(rows.format("2026-05-20", 1, 30_000) + "; ANALYZE events")
+    shop.own(rows.format("2025-01-01", 100_001, 160_000))
+    shop.own(rows.format("2025-02-01", 200_001, 260_000))
+    limit(shop, "disk_budget: 8MB")
+
+    ran = run(shop)
+
+    assert waiting(ran) == (0, 1)
+    assert 0 < shop.sql("SELECT sum(pg_total_relation_size(location)) FROM tiering.trash")[0][0] < 8_000_000
+
+
+@pytest.mark.slow
+def test_the_trash_of_a_delete_has_its_real_size(open_shop):
+    shop = open_shop(EVENTS)
+    shop.run("events")
+    shop.ok("delete", "events", "--where", "id < 5", "--reason", "a typo", "--yes")
+    sizes = shop.sql("SELECT size_bytes, pg_total_relation_size(location) FROM tiering.trash WHERE store = 'hot'")
+    assert sizes
+    assert [recorded for recorded, _ in sizes] == [measured for _, measured in sizes]

@@ -24,8 +24,8 @@ from tiering.model import Dataset, Span, Tier, Unit
 from tiering.stores.ledger.columns import WantedColumn, sync_columns
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.compressed_writes import prepare_write
 from tiering.stores.postgres.connection import SESSION_SETTINGS, execute, fetch, fetch_one
+from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
 from tiering.stores.warm.native import NativeWarm
 from tiering.stores.warm.timescale import TimescaleWarm, choose_backend
 

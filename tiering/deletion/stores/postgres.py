@@ -16,8 +16,8 @@ from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.text import plural
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.compressed_writes import prepare_write
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
+from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
 from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
 from tiering.stores.postgres.rows import links, transfer

@@ -24,7 +24,6 @@ from tiering.erasure.stores.heaps import ALL_ROWS, HEAP_COLUMNS, BlockRange, Hea
 from tiering.model import Column, Dataset, Unit
 from tiering.model.subjects import CITEXT, IdType, SubjectColumn, TypedId
 from tiering.model.table_time import on_clock, time_axis
-from tiering.stores.postgres.compressed_writes import has_compressed_chunks, lift_decompression_limit
 from tiering.stores.postgres.connection import (
     Postgres,
     column_list,
@@ -34,6 +33,7 @@ from tiering.stores.postgres.connection import (
     identifier,
     map_errors,
 )
+from tiering.stores.postgres.hypertables.compressed_writes import has_compressed_chunks, lift_decompression_limit
 from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.partitions import period_start, regclass, relation_exists
 from tiering.stores.postgres.rows.transfer import delete_with_children

@@ -22,7 +22,6 @@ from tiering.model.text import plural
 from tiering.policy.spans import overlaps_any
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.compressed_writes import prepare_write
 from tiering.stores.postgres.connection import (
     column_list,
     execute,
@@ -32,6 +31,7 @@ from tiering.stores.postgres.connection import (
     identifier,
     owner_settings,
 )
+from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
 from tiering.stores.postgres.late_guard import Bounds, bypass_guard, multirange
 from tiering.stores.postgres.times import as_timestamptz
 

@@ -19,9 +19,9 @@ from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold, write_document_file
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.plan.moves import passes_warm_tier
 from tiering.model import State, Transition
 from tiering.model.document_location import Side
-from tiering.policy.spans import subtract_span
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
@@ -32,10 +32,7 @@ def goes_directly_to_lake(context: MoveContext) -> bool:
     """Return whether a move skips the warm collection. One that has begun to write keeps its route."""
     if context.record.target or context.record.transition is not Transition.HOT_TO_WARM:
         return context.record.is_direct_export
-    policy = context.dataset.policy
-    # A unit that is past its retention expires from the warm collection, and never reaches the lake or its mirrors.
-    is_overdue = policy.retention is not None and context.unit.end <= subtract_span(context.now, policy.retention)
-    return policy.skips_warm and not is_overdue
+    return passes_warm_tier(context.dataset, context.unit, context.now)
 
 
 class DocumentHotToCold(DocumentWarmToCold):

@@ -244,12 +244,6 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
     columns = tuple(column for column in columns if field_id_max is None or column.field_id <= field_id_max)
     hashed_columns = compared_columns(context.dataset, columns)
 
-    def read_back() -> Fingerprint:
-        with open_lake_file(context.stores, written_record(context)) as file:
-            batches = parquet.read_parquet_batches(file, hashed_columns, keeps_plain_text=True)
-            progress = Progress("read back", subject, context.record.row_count)
-            return pghash.fingerprint_batches(progress.track(batches), hashed_columns, context.dataset.key)
-
     def hash_source() -> Fingerprint:
         if isinstance(relation, Segments):
             with context.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
@@ -260,7 +254,7 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
         hash_piece = partial(pghash.hash_sums, columns=hashed_columns, key=context.dataset.key, unsigned=unsigned)
         return sum_piece_fingerprints(split_relation(context.stores.warm, relation, subject), hash_piece)
 
-    source, full_fingerprint = run_concurrently(hash_source, read_back)
+    source, full_fingerprint = run_concurrently(hash_source, partial(fingerprint_object, context, hashed_columns))
     copy = pghash.without_counts(full_fingerprint)
     # The cheaper hash also differs after a change of columns, or with negative values. Only the full fingerprint can
     # fail the verification.
@@ -269,6 +263,14 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
         copy = full_fingerprint
     verify_copy(subject, source, copy, context.record.bytes_after)
     return full_fingerprint
+
+
+def fingerprint_object(context: MoveContext, columns: tuple[Column, ...]) -> Fingerprint:
+    """Download the move's object, verify its hash, and compute the fingerprint of these columns."""
+    with open_lake_file(context.stores, written_record(context)) as file:
+        batches = parquet.read_parquet_batches(file, columns, keeps_plain_text=True)
+        progress = Progress("read back", str(context.unit), context.record.row_count)
+        return pghash.fingerprint_batches(progress.track(batches), columns, context.dataset.key)
 
 
 def _known_fingerprint(context: MoveContext, stamp: str) -> Fingerprint | None:

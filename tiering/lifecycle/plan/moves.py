@@ -29,6 +29,7 @@ from tiering.model import (
     StorageClass,
     Tier,
     Transition,
+    Unit,
 )
 from tiering.model.backup import StoreName
 from tiering.model.table_time import off_clock, on_clock
@@ -157,6 +158,14 @@ def plan_rounds(dataset: Dataset, transitions: Sequence[Transition]) -> list[tup
     if Transition.WARM_TO_COLD in transitions:
         return [LEAVING_HOT, tuple(transitions)]
     return [(Transition.MERGE,) if Transition.HOT_TO_WARM in transitions else tuple(transitions)]
+
+
+def passes_warm_tier(dataset: Dataset, unit: Unit, now: datetime) -> bool:
+    """Return whether a unit that leaves the hot tier may go directly to the lake."""
+    policy = dataset.policy
+    # A unit that is past its retention expires from the warm tier, and never reaches the lake or its mirrors.
+    is_overdue = policy.retention is not None and unit.end <= subtract_span(now, policy.retention)
+    return policy.skips_warm and not is_overdue
 
 
 def _effective_policy(dataset: Dataset, residence: Residence, pins: ActivePins) -> Policy:

@@ -18,7 +18,12 @@ BLOCKING_REASONS = ("waiting_for_backup", "family", "overlap")
 
 def is_finished(receipt: Receipt) -> bool:
     """Return whether a move has committed."""
-    return receipt.state in (State.COMMITTED, State.RECLAIMED)
+    return receipt.state in (State.COMMITTED, State.RECLAIMED) and not is_outdated(receipt)
+
+
+def is_outdated(receipt: Receipt) -> bool:
+    """Return whether a move was cancelled because its source had changed."""
+    return receipt.state is State.RECLAIMED and bool(receipt.problem) and not receipt.row_count
 
 
 @dataclass

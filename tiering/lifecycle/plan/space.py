@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS
@@ -13,6 +13,9 @@ from tiering.model.text import format_bytes
 
 WAL_RECORD_BYTES = 82
 """The WAL overhead of moving one row: its DELETE record, and its INSERT record without the row's data."""
+
+CHUNK_INDEX_SHARE = 2
+"""A chunk's indexes, in multiples of its key's: it has one on the time too, and both are filled out of order."""
 
 COMPRESSED_IMAGE_SHARE = 0.3
 """What `wal_compression` typically leaves of a full-page image."""
@@ -42,6 +45,7 @@ class CopyProfile:
     Attributes:
         hot_copies, export_copies: how often a row is written to a database when it leaves the hot and the warm tier.
         deletes_rows: whether rows leave by DELETE, which also logs an image of each page.
+        decompresses: whether a DELETE first inserts the rows of compressed chunks into their table and its indexes.
     """
 
     hot_copies: int = 0
@@ -50,6 +54,7 @@ class CopyProfile:
     writes_wal: bool = False
     compresses_wal: bool = False
     writes_oplog: bool = False
+    decompresses: bool = False
 
 
 def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_bytes: float) -> SpaceCost:
@@ -63,6 +68,10 @@ def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_
     wal_bytes = copied_bytes + profile.hot_copies * key_bytes * (1 + image_share) / 2  # keys compress poorly
     if profile.deletes_rows:
         wal_bytes += row_count * WAL_RECORD_BYTES + (table_bytes + child_bytes) * image_share
+    if profile.decompresses:
+        decompressed_bytes = table_bytes + CHUNK_INDEX_SHARE * key_bytes
+        copied_bytes += decompressed_bytes
+        wal_bytes += decompressed_bytes
     if profile.writes_oplog:
         wal_bytes = estimate_oplog(profile.hot_copies, row_count, table_bytes)
     lake_bytes = row_count * sizes.lake_bytes or size_bytes * DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD]
@@ -71,6 +80,11 @@ def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_
         round(wal_bytes) if profile.writes_wal or profile.writes_oplog else 0,
         round(lake_bytes + sizes.file_bytes) if row_count else 0,
     )
+
+
+def with_single_copy(cost: SpaceCost, size_bytes: int) -> SpaceCost:
+    """Correct the estimate of a move that writes nothing to the databases but one copy of this size."""
+    return replace(cost, extra_bytes=size_bytes, wal_bytes=size_bytes)
 
 
 def estimate_oplog(copies: int, count: float, size_bytes: float) -> int:

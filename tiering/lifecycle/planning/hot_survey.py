@@ -15,6 +15,7 @@ from tiering.lifecycle.planning.row_survey import (
     add_unsealed_rows,
     count_units,
     estimate_units,
+    recount_compressed_units,
     without_tied_rows,
 )
 from tiering.lifecycle.planning.table_search import read_estimate
@@ -51,6 +52,7 @@ def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> H
             counts = estimate.count_units(grid, set(stores.ledger.unit_bounds(dataset.name)))
         else:
             counts = _count_waiting_rows(stores, connection, dataset, parts, is_by_rows, is_routine)
+        counts = recount_compressed_units(connection, dataset, counts) if is_by_rows else counts
         waiting_counts = without_tied_rows(stores, connection, dataset, counts) if is_by_rows else list(counts.items())
         if estimate:
             newest = estimate.newest

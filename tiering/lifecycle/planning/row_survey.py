@@ -16,6 +16,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import execute, fetch_value, identifier
+from tiering.stores.postgres.hypertables.chunks import estimate_compressed_rows, list_chunks, measure_chunks
 from tiering.stores.postgres.rows import catalog, links
 
 COUNTED_MAX = 20_000
@@ -54,6 +55,24 @@ def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dic
     ):
         counts[Unit(dataset.name, *grid.unit_at(at))] += count
     return counts
+
+
+def recount_compressed_units(connection: Connection, dataset: Dataset, counts: Mapping[Unit, int]) -> dict[Unit, int]:
+    """Correct the estimated counts of a hypertable by its chunks' batches, of whose times the planner knows nothing."""
+    estimated_units = [unit for unit, count in counts.items() if count >= COUNTED_MAX]
+    chunks = list_chunks(connection, dataset) if estimated_units else []
+    compressed_counts = Counter[Unit]()
+    partial_units = set[Unit]()
+    for chunk in chunks:
+        units = [unit for unit in estimated_units if unit.begin < chunk.end and chunk.begin < unit.end]
+        if units and chunk.batch_table:
+            compressed_counts.update(dict.fromkeys(units, estimate_compressed_rows(connection, chunk) // len(units)))
+        else:
+            partial_units.update(units)
+    new_counts = dict(counts)
+    for unit, count in compressed_counts.items():
+        new_counts[unit] = max(count, counts[unit] if unit in partial_units else COUNTED_MAX)
+    return new_counts
 
 
 def estimate_units(
@@ -123,9 +142,12 @@ def add_unsealed_rows(
     """Add the rows of the owner's table to the sealed units, and the units whose open move has lost all its rows."""
     with stores.hot.transaction("survey", dataset.name) as connection:
         table = partitions.late_partition(connection, dataset)
+        row_count = max(1, sum(count for _, count in counts))
         size = catalog.row_bytes(connection, dataset.table)
-        if size is None:
-            size = partitions.size_bytes(connection, table) / max(1, sum(count for _, count in counts))
+        if chunks := list_chunks(connection, dataset):  # compressed rows are in no file that has statistics of them
+            size = measure_chunks(connection, chunks) / row_count
+        elif size is None:
+            size = partitions.size_bytes(connection, table) / row_count
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     residences = {residence.unit.begin: residence for residence in sealed}
     for unit, count in (*((move.unit, 0) for move in moves if move.transition is Transition.HOT_TO_WARM), *counts):

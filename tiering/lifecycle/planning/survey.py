@@ -45,6 +45,8 @@ from tiering.stores.ledger.survey import (
 )
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.hypertables.jobs import list_aggregates
+from tiering.stores.postgres.owner_partitions import is_hypertable
 
 _STAYS_HOT = "; such data never ages and stays hot"
 
@@ -316,4 +318,10 @@ def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence
 
 def read_active_pins(stores: Stores, dataset: Dataset, now: datetime) -> ActivePins:
     """Read the dataset's placement pins that are in force at `now`."""
-    return index_active_pins(list_pins(stores.warm, dataset.name), stores.policies.placement, now)
+    pins = list_pins(stores.warm, dataset.name)
+    if dataset.table and any(pin.shift_seconds < 0 for pin in pins):
+        with stores.hot.transaction("inspect", dataset.table, read_only=True) as connection:
+            # A unit that left early would be within reach of a refresh policy that is safe for the policy's age.
+            if is_hypertable(connection, dataset.table) and list_aggregates(connection, dataset.table):
+                pins = [pin for pin in pins if pin.shift_seconds >= 0]
+    return index_active_pins(pins, stores.policies.placement, now)

@@ -16,7 +16,7 @@ from typing import Protocol
 from tiering import errors
 from tiering.lifecycle.plan.backlog import PassBudget
 from tiering.lifecycle.plan.moves import LEAVING_HOT, LateRows, is_needless_round, plan_rounds
-from tiering.lifecycle.plan.run_report import RunReport, is_finished
+from tiering.lifecycle.plan.run_report import RunReport, is_finished, is_outdated
 from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.model import Dataset, Move, Plan, Receipt, Transition, Unit
 from tiering.model.space import BudgetWait
@@ -130,6 +130,9 @@ class MoveRun:
         """Move the due units. Those with late rows are merged first, but only once: more may never stop arriving."""
         receipts = self._move_members(members, transitions, LateRows.MERGE_FIRST, includes)
         if set(transitions) <= set(LEAVING_HOT):
+            # This ends, because a unit that keeps changing moves by rows (planning/whole_chunks.py).
+            if outdated_units := {receipt.unit for receipt in receipts if is_outdated(receipt)}:
+                self._run_round(members, transitions, outdated_units.__contains__)
             return
         merged_begins = {
             receipt.unit.begin for receipt in receipts if is_finished(receipt) and receipt.transition in LEAVING_HOT
@@ -197,7 +200,7 @@ class MoveRun:
             self._postponed.update(move.unit for move in plan.moves)
         receipts = self._steps.take_receipts(plan.dataset, move_ids, self.report.problems)
         self.report.move_ids.update(move_ids)
-        self.report.receipts += receipts
+        self.report.receipts += [receipt for receipt in receipts if not is_outdated(receipt)]
         return receipts
 
     def _begin_wave(self, plan: Plan, budget: PassBudget) -> list[MoveGroup]:

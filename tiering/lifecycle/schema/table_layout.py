@@ -19,6 +19,7 @@ from tiering.model import Column, Dataset, Form, Reason
 from tiering.model.text import plural
 from tiering.policy.inventory import TablePart
 from tiering.policy.obstacles import Obstacle, reject_blocking
+from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, owner_partitions, partitions
 from tiering.stores.postgres.catalog_cache import cache_catalog
@@ -30,6 +31,7 @@ from tiering.stores.postgres.connection import (
     take_advisory_lock,
 )
 from tiering.stores.postgres.footprint import default_partition_problems
+from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows, read_primary_key, referencing_keys
 from tiering.stores.postgres.rows.links import drop_constraints_hint
@@ -206,6 +208,10 @@ class OrdinaryRows(TableLayout):
         """Return nothing: any partitions that it has are not units."""
         return []
 
+    def take_inventory(self, connection: Connection) -> list[Obstacle]:
+        """Also warn of compressed chunks that cannot leave whole."""
+        return [*super().take_inventory(connection), *_decompressed_chunks(connection, self.dataset)]
+
     def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
         """Do nothing: the table gets no triggers."""
 
@@ -297,6 +303,21 @@ def require_deletable(stores: Stores, dataset: Dataset) -> None:
         if not moves_by_rows(connection, dataset) and (keys := referencing_keys(connection, dataset.hot_table)):
             cause = f"foreign keys refer to partitions of {dataset.hot_table}"
             raise errors.SchemaMismatch("take rows from", dataset.name, cause, f"Run {drop_constraints_hint(keys)}.")
+
+
+def _decompressed_chunks(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
+    chunks = [chunk for chunk in hypertable.list_chunks(connection, dataset) if chunk.is_compressed]
+    if not chunks or not dataset.policy.hot_age:
+        return
+    remedies = []
+    if not dataset.policy.skips_warm:
+        remedies.append("Remove `hot_to_warm` from its class.")
+    if any(unit_bounds(chunk.begin, dataset.unit)[1] < chunk.end for chunk in chunks):
+        unit = hypertable.find_fitting_unit(chunks)
+        remedies.append(f"Write `unit: {unit}`." if unit not in (None, dataset.unit) else "Some chunks span two units.")
+    if remedies or not hypertable.can_drop_chunks(connection, dataset.table):
+        cause = f"compressed chunks of {dataset.table} move by rows, which takes many times their size in disk and WAL"
+        yield Obstacle(cause, " ".join([*remedies, "See docs/guides/timescaledb.md."]), is_blocking=False)
 
 
 def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:

@@ -12,7 +12,14 @@ from dataclasses import replace
 from datetime import timedelta
 
 from tiering import errors
-from tiering.lifecycle.plan.space import BudgetUse, RowSizes, admit_moves, estimate_loaded_bytes, estimate_move
+from tiering.lifecycle.plan.space import (
+    BudgetUse,
+    RowSizes,
+    admit_moves,
+    estimate_loaded_bytes,
+    estimate_move,
+    with_single_copy,
+)
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.space.kinds import space_of
@@ -31,7 +38,7 @@ STALLED_AFTER = timedelta(days=3)
 
 def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
     """Record those of a plan's moves that fit into the budgets, and return them with their ids. Idempotent."""
-    costs = _estimate_plan(stores, plan)
+    costs, unmeasured = _estimate_plan(stores, plan)
     budget = stores.policies.budget
     if not any(cost.extra_bytes or cost.wal_bytes for cost in costs.values()):
         return _open_moves(stores, plan)
@@ -40,7 +47,8 @@ def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
             # All datasets share the budget. Without the lock, two runs could both reserve the same free space.
             take_advisory_lock(connection, "tiering.disk_budget")
         use = _read_use(stores, plan)
-        wave = _open_moves(stores, replace(plan, moves=admit_moves(costs, budget, use).moves))
+        moves = tuple(move for move in admit_moves(costs, budget, use).moves if move not in unmeasured)
+        wave = _open_moves(stores, replace(plan, moves=moves))
         if budget.disk_bytes:
             ledger.reserve_bytes(connection, {move_id: costs[move].extra_bytes for move, move_id in wave.items()})
         # Only a new move ends the wait. A move that every run resumes must not hide a stalled backlog.
@@ -59,7 +67,8 @@ def begin_waves(stores: Stores, plan: Plan, waits: list[BudgetWait]) -> Iterator
 
 def record_wait(stores: Stores, plan: Plan) -> BudgetWait:
     """Record that none of a plan's moves could begin, and say why."""
-    admission = admit_moves(_estimate_plan(stores, plan), stores.policies.budget, _read_use(stores, plan))
+    costs, _ = _estimate_plan(stores, plan)
+    admission = admit_moves(costs, stores.policies.budget, _read_use(stores, plan))
     with stores.warm.transaction("record the wait of", plan.dataset) as connection:
         since = ledger.record_wait(connection, plan)
     is_overdue = since + STALLED_AFTER < subtract_span(plan.now, stores.policies.undo_window)
@@ -108,13 +117,35 @@ def _open_moves(stores: Stores, plan: Plan) -> dict[Move, int]:
     return dict(zip(plan.moves, move_ids, strict=True))
 
 
-def _estimate_plan(stores: Stores, plan: Plan) -> dict[Move, SpaceCost]:
+def _estimate_plan(stores: Stores, plan: Plan) -> tuple[dict[Move, SpaceCost], set[Move]]:
+    """Return the cost of each move, and the moves that were not measured because the budget has no space for them."""
     dataset = require_dataset(stores, plan.dataset)
     space = space_of(stores, dataset)
     profile = space.read_profile(plan.moves)
     needs_sample = stores.policies.budget.disk_bytes or profile.writes_oplog
     sizes = space.sample_rows(plan.moves) if plan.moves and needs_sample else RowSizes()
-    return {move: estimate_move(dataset, profile, sizes, move, *_count_moved_rows(stores, move)) for move in plan.moves}
+    costs = {
+        move: estimate_move(dataset, profile, sizes, move, *_count_moved_rows(stores, move)) for move in plan.moves
+    }
+    chunk_copies = space.measure_chunk_copies(plan.moves, plan.now)
+    costs |= {move: with_single_copy(costs[move], size_bytes) for move, size_bytes in chunk_copies.items()}
+    budget = stores.policies.budget
+    if not budget.disk_bytes or not any(cost.extra_bytes for cost in costs.values()):
+        return costs, set()
+
+    # A plan takes its row counts from statistics, which know nothing of rows that were loaded since. Only the moves
+    # that still fit are measured, oldest first, so the reads follow the budget and not the backlog.
+    use = _read_use(stores, plan)
+    unmeasured = {move for move in costs.keys() - chunk_copies.keys() if costs[move].extra_bytes}
+    unmeasured -= {move for move in costs if move.unit.begin in use.begun}
+    while next_move := next(filter(unmeasured.__contains__, admit_moves(costs, budget, use).moves), None):
+        unmeasured.remove(next_move)
+        if measurement := space.measure_hot_rows(next_move, sizes):
+            hot_count, unit_sizes = measurement
+            moved_counts = _count_moved_rows(stores, next_move)
+            counted_move = replace(next_move, row_count=hot_count + sum(moved_counts))
+            costs[next_move] = estimate_move(dataset, profile, unit_sizes, counted_move, *moved_counts)
+    return costs, unmeasured
 
 
 def _count_moved_rows(stores: Stores, move: Move) -> tuple[int, int]:

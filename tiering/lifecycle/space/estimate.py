@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.plan.space import RowSizes, estimate_move, is_export
+from tiering.lifecycle.plan.space import RowSizes, estimate_move, is_export, with_single_copy
 from tiering.lifecycle.space.kinds import space_of
 from tiering.lifecycle.stores.table_space import TableSample, sample_table
 from tiering.model import Dataset, Move, Residence, Tier, Transition
@@ -22,7 +23,7 @@ EXPORT_BYTES_MIN = 500_000
 
 
 def estimate_costs(
-    stores: Stores, dataset: Dataset, moves: Sequence[Move], residences: Sequence[Residence]
+    stores: Stores, dataset: Dataset, moves: Sequence[Move], residences: Sequence[Residence], now: datetime
 ) -> dict[Move, SpaceCost]:
     """Estimate each move. The dataset's own lake files, once it has any, predict the next better than a sample."""
     if not moves:
@@ -45,6 +46,8 @@ def estimate_costs(
     for move in moves:
         counts = cold_counts.get(move.unit.begin, 0), warm_counts.get(move.unit.begin, 0)
         costs[move] = estimate_move(dataset, profile, sizes, move, *counts)
+    for move, size_bytes in space.measure_chunk_copies(moves, now).items():
+        costs[move] = with_single_copy(costs[move], size_bytes)
     return costs
 
 

@@ -6,12 +6,14 @@ import logging
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.plan.space import CopyProfile, OplogLimit, RowSizes
+from tiering.lifecycle.planning.whole_chunks import find_whole_chunks
 from tiering.lifecycle.stores import table_rewrite, table_space
 from tiering.model import Dataset, Move, Transition, Unit
 from tiering.model.kinds import select_by_kind
@@ -55,6 +57,14 @@ class DatasetSpace:
         """Measure a sample of these moves' rows."""
         return RowSizes()
 
+    def measure_hot_rows(self, move: Move, sizes: RowSizes) -> tuple[int, RowSizes] | None:
+        """Count and measure the hot rows that a move takes; None if its plan does not rest on statistics."""
+        return None
+
+    def measure_chunk_copies(self, moves: Sequence[Move], now: datetime) -> dict[Move, int]:
+        """Return the moves that only copy compressed chunks to the trash, each with the size of its copy."""
+        return {}
+
     def find_wal_lag(self, moves: Sequence[Move]) -> tuple[int, str]:
         """Return the largest WAL lag in bytes on the servers of these moves, and the archive or replica behind it."""
         return 0, ""
@@ -96,6 +106,7 @@ def read_table_profile(connection: Connection, dataset: Dataset, *, is_one_datab
         deletes_rows=is_by_rows,
         writes_wal=True,
         compresses_wal=table_space.compresses_wal(connection),
+        decompresses=is_by_rows and bool(table_space.list_compressed_chunks(connection, dataset.table)),
     )
 
 
@@ -143,6 +154,33 @@ class _TableSpace(DatasetSpace):
         from tiering.lifecycle.space.lake_sample import size_table_rows
 
         return replace(size_table_rows(database, dataset, sample), child_bytes=child_bytes)
+
+    def measure_hot_rows(self, move: Move, sizes: RowSizes) -> tuple[int, RowSizes] | None:
+        dataset = self.dataset
+        if dataset.parent or not _take_hot_rows([move]):
+            return None
+        key = () if dataset.append_only else dataset.key
+        where = times.unit_condition(move.unit, dataset)
+        with self.stores.hot.transaction("measure", move.unit.name, read_only=True) as connection:
+            count, table_bytes, key_bytes = table_space.measure_rows(connection, dataset.hot_table, key, where)
+        if move.transition is Transition.MERGE:  # a few late rows say little about the size of the unit's others
+            return count, sizes
+        return count, replace(sizes, table_bytes=table_bytes, key_bytes=key_bytes)
+
+    def measure_chunk_copies(self, moves: Sequence[Move], now: datetime) -> dict[Move, int]:
+        leaving = {move.unit: move for move in moves if move.transition is Transition.HOT_TO_WARM}
+        chunk_sizes = find_whole_chunks(self.stores, self.dataset, list(leaving), now)
+        sizes = {leaving[unit]: size_bytes for unit, size_bytes in chunk_sizes.items()}
+        exports = [move for move in moves if move.transition is Transition.WARM_TO_COLD]
+        if exports and self.dataset.policy.compression:
+            with self._read(self.stores.warm) as connection:
+                # The warm tier's chunks go to the trash uncompressed.
+                compressed = table_space.list_compressed_chunks(connection, partitions.warm_parent(self.dataset.name))
+                exports = [move for move in exports if partitions.warm_partition(move.unit) in compressed]
+                if exports:
+                    sample = table_space.sample_table(connection, partitions.warm_partition(exports[0].unit))
+                    sizes |= {move: round(move.row_count * sample.table_bytes) for move in exports}
+        return sizes
 
     def _choose_table(self, connection: Connection, moves: Sequence[Move]) -> str:
         """Choose one partition where there are any: a scan of their parent would lock them all."""

@@ -59,30 +59,44 @@ def sample_table(
     size_query = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
     heap_bytes = fetch_value(connection, size_query, {"table": partitions.regclass(table)})
     fraction = min(1.0, SAMPLE_PAGES * PAGE_BYTES / (heap_bytes or 1))
-    names = [name for name, _, _ in partitions.described_columns(connection, table)]
     source = sql.SQL("FROM {} TABLESAMPLE SYSTEM ({}) REPEATABLE (0) WHERE {}").format(
         identifier(table), sql.Literal(100 * fraction), where
     )
     rows = sql.SQL("(SELECT * {} ORDER BY hashtext(split_part(ctid::text, ',', 1)), ctid) sampled").format(source)
-    if is_compressed := bool(_list_compressed_chunks(connection, table)):
+    if is_compressed := bool(list_compressed_chunks(connection, table)):
         limit = sql.Literal(COMPRESSED_SAMPLE_ROWS)
         rows = sql.SQL("(SELECT * FROM {} WHERE {} LIMIT {}) sampled").format(identifier(table), where, limit)
         source = sql.SQL("FROM {}").format(rows)
 
+    count, table_bytes, key_bytes = _measure_source(connection, table, key, source)
+    row_count = max(count, read_row_estimate(connection, table)) if is_compressed and count else count / fraction
+    return TableSample(table, rows, row_count, table_bytes, key_bytes)
+
+
+def measure_rows(
+    connection: Connection, table: str, key: Sequence[str], where: sql.Composable
+) -> tuple[int, float, float]:
+    """Read all rows that meet a condition. Return their number, and their mean sizes as in a `TableSample`."""
+    return _measure_source(connection, table, key, sql.SQL("FROM {} WHERE {}").format(identifier(table), where))
+
+
+def _measure_source(
+    connection: Connection, table: str, key: Sequence[str], source: sql.Composable
+) -> tuple[int, float, float]:
+    names = [name for name, _, _ in partitions.described_columns(connection, table)]
     sums = sql.SQL(", ").join(sql.SQL("sum(pg_column_size({}))").format(sql.Identifier(name)) for name in names)
     [(count, totals)] = fetch(connection, sql.SQL("SELECT count(*), ARRAY[{}] {}").format(sums, source))
     if not count:
-        return TableSample(table, rows, 0.0, 0.0, 0.0)
+        return 0, 0.0, 0.0
     means = {name: (total or 0) / count for name, total in zip(names, totals, strict=True)}
     row_bytes = ROW_HEADER_BYTES + sum(means.values())
     # On average, half a row's space is left unused in a page. TOAST limits how large a stored row can be.
     page_fill = 1 - min(row_bytes, TOAST_CHUNK_BYTES) / 2 / PAGE_BYTES
     key_bytes = (INDEX_HEADER_BYTES + sum(means.get(name, 8) for name in key)) / INDEX_FILL if key else 0.0
-    row_count = max(count, read_row_estimate(connection, table)) if is_compressed else count / fraction
-    return TableSample(table, rows, row_count, row_bytes / page_fill, key_bytes)
+    return count, row_bytes / page_fill, key_bytes
 
 
-def _list_compressed_chunks(connection: Connection, table: str) -> set[str]:
+def list_compressed_chunks(connection: Connection, table: str) -> set[str]:
     """Return a hypertable's compressed chunks, or such a chunk itself. They ignore TABLESAMPLE, and have no ctid."""
     if not partitions.relation_exists(connection, "timescaledb_information.chunks"):
         return set()
@@ -97,7 +111,7 @@ def measure_table(connection: Connection, table: str) -> tuple[int, int]:
                         sum(pg_relation_size(id) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0))::bigint
                     FROM tree JOIN pg_class ON oid = id"""
     [(total_bytes, data_bytes)] = fetch(connection, statement, {"table": partitions.regclass(table)})
-    if _list_compressed_chunks(connection, table):  # their rows are in other files
+    if list_compressed_chunks(connection, table):  # their rows are in other files
         return total_bytes, 0
     sample = sample_table(connection, table)
     free_bytes = max(0.0, data_bytes - PAGE_BYTES - sample.row_count * sample.table_bytes)
@@ -115,7 +129,7 @@ def list_leaf_tables(connection: Connection, table: str) -> list[str]:
                       AND (pg_relation_size(c.oid) > 0 OR c.oid NOT IN (SELECT inhparent FROM pg_inherits))
                     ORDER BY pg_total_relation_size(c.oid), 1"""
     leaves = fetch(connection, statement, {"table": partitions.regclass(table)})
-    compressed_chunks = _list_compressed_chunks(connection, table)
+    compressed_chunks = list_compressed_chunks(connection, table)
     return [name for (name,) in leaves if name not in compressed_chunks]
 
 

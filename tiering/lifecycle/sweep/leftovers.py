@@ -19,11 +19,12 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, fetch
 from tiering.stores.postgres.empty_partitions import drop_empty, list_empty, mark_empty
+from tiering.stores.postgres.hypertables.compressed_writes import skip_invalidation
 from tiering.stores.redis import reads, sessions
 
 log = logging.getLogger(__name__)
 
-STAGE_KINDS = ("rows", "late", "packed")
+STAGE_KINDS = ("rows", "late", "packed", "copy", "seen")
 
 PARTITIONS_AT_ONCE = 50
 """Empty hot partitions dropped per transaction. This bounds how long readers and writers of the table can wait."""
@@ -107,6 +108,7 @@ def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[Sweep
         if not (begin and end and overlaps_any(begin, end, moved_ranges)):
             continue
         with stores.hot.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            skip_invalidation(connection)
             size = partitions.size_bytes(connection, name)
             is_empty = not partitions.has_rows(connection, name)
             if is_empty and (dry_run or owner_partitions.drop_empty_chunk(connection, dataset.table, name)):

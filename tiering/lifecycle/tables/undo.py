@@ -14,13 +14,14 @@ from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wan
 from tiering.lifecycle.schema.dropped_tables import require_table_for_return
 from tiering.lifecycle.schema.value_changes import warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.model import Column, Dataset, Tier, Unit
+from tiering.model import Column, Dataset, Tier, Transition, Unit
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.columns import has_dropped_column, sync_columns, tag_columns
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
+from tiering.stores.postgres.hypertables.compressed_copy import CompressedCopy, expand_copy
 from tiering.stores.postgres.late_rows import return_rows
 
 log = logging.getLogger(__name__)
@@ -97,7 +98,10 @@ class TableUndo:
             return [by_trash[table] for table in trashed if not partitions.has_rows(connection, table)]
 
     def cancel(self, context: MoveContext, connection: Connection) -> None:
-        """Give back the late rows that an open move has sealed. Its stage tables are left to the sweep."""
+        """Give back the late rows that an open move has sealed. Most stage tables are left to the sweep."""
+        if context.dataset.table and context.record.transition is Transition.HOT_TO_WARM:
+            # This copy may have rows that were deleted or erased while it was being filled.
+            CompressedCopy(context.dataset, context.unit).discard(connection)
         name = context.dataset.name
         sealed = partitions.hot_partition(context.unit)
         trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
@@ -136,6 +140,7 @@ class TableUndo:
         """Make a trashed table the unit's warm copy, with the columns that the warm table has now."""
         assert plan.copy is not None, "a table's unit returns to the warm tier only with a copy"
         table = plan.copy.location
+        expand_copy(connection, table)
         dataset = context.dataset
         warm = context.stores.warm_tables
         columns = wanted_columns(context.stored_columns())

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
 import pyarrow as pa
+from psycopg2 import sql
 
 from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, run_checkpoint
@@ -47,6 +48,37 @@ class ExportValidator:
         return report if report and report.passed else None
 
 
+def validate_and_export(context: MoveContext, relation: sql.Composable, keyed_table: str) -> CheckpointReport:
+    """Export rows, and upload them if they pass. Only validate in a forced move, or if `keyed_table` lacks the key."""
+    require_converted(context.stores, context.dataset, [ChangeKind.TEXT])  # all lake files have the same labels
+    warm = context.stores.warm
+    dataset = context.dataset
+    unit = context.unit
+    columns = context.stored_columns()
+    with warm.transaction("find key of", str(unit), read_only=True) as connection:
+        is_unique = partitions.unique_key_covers(connection, keyed_table, dataset.key)
+
+    def check_in_sql() -> CheckpointReport:
+        split = split_relation(warm, relation, str(unit))
+        return run_checkpoint(split, dataset, unit, columns, None, is_unique, "sealed")
+
+    if context.record.forced_because or not is_unique:
+        return check_in_sql()
+    validator = ExportValidator(dataset, unit, columns)
+    reports: list[CheckpointReport] = []
+
+    def validate_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        yield from validator.validate_batches(batches)
+        # This runs after the last batch and before the upload, so an invalid unit never reaches the bucket.
+        reports.append(validator.report() or check_in_sql())
+        if not reports[0].passed:
+            raise CheckpointFailed
+
+    with suppress(CheckpointFailed):
+        write_object(context, relation, columns, validate_batches, State.SEALED)
+    return reports[0]
+
+
 class TableWarmToCold(SinglePassTransitionEffects):
     """Exports a warm unit to the lake."""
 
@@ -55,40 +87,13 @@ class TableWarmToCold(SinglePassTransitionEffects):
         return context.seal_unit(context.unit_record(Tier.WARM))
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
-        """Export the rows, and upload them if they pass. A forced move, or one without a unique key, only validates."""
-        require_converted(context.stores, context.dataset, [ChangeKind.TEXT])  # all lake files have the same labels
-        warm = context.stores.warm
-        dataset = context.dataset
-        unit = context.unit
-        columns = context.stored_columns()
-        relation = warm_relation(context, columns)
+        """Export the rows, and upload them if they pass."""
         # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
         if context.unit_record(Tier.WARM).is_compressed:
-            keyed_table = partitions.warm_parent(dataset.name)
+            keyed_table = partitions.warm_parent(context.dataset.name)
         else:
             keyed_table = context.record.source
-        with warm.transaction("find key of", str(unit), read_only=True) as connection:
-            is_unique = partitions.unique_key_covers(connection, keyed_table, dataset.key)
-
-        def check_in_sql() -> CheckpointReport:
-            split = split_relation(warm, relation, str(unit))
-            return run_checkpoint(split, dataset, unit, columns, None, is_unique, "sealed")
-
-        if context.record.forced_because or not is_unique:
-            return check_in_sql()
-        validator = ExportValidator(dataset, unit, columns)
-        reports: list[CheckpointReport] = []
-
-        def validate_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-            yield from validator.validate_batches(batches)
-            # This runs after the last batch and before the upload, so an invalid unit never reaches the bucket.
-            reports.append(validator.report() or check_in_sql())
-            if not reports[0].passed:
-                raise CheckpointFailed
-
-        with suppress(CheckpointFailed):
-            write_object(context, relation, columns, validate_batches, State.SEALED)
-        return reports[0]
+        return validate_and_export(context, warm_relation(context, context.stored_columns()), keyed_table)
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Stream the unit into a Parquet object without validation."""

@@ -43,7 +43,7 @@ from tiering.lifecycle.schema.dropped_tables import require_no_drop
 from tiering.lifecycle.untier import documents as untier_documents
 from tiering.lifecycle.untier import tables as untier_tables
 from tiering.lifecycle.untier.effects import CopyToHot, Handover, UntierEffects, require_same_copy
-from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
+from tiering.lifecycle.untier.obstacles import find_untier_obstacles
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.model.kinds import select_by_kind
 from tiering.model.trash_name import GIVE_BACK
@@ -137,7 +137,7 @@ def untier_dataset(
     with lock_untier(stores, dataset):
         if dataset.form is Form.TABLE and (entries := list_tiered_units(stores, dataset, begin, end)):
             units = [entry.unit for entry in entries if entry.row_count]
-            reject_blocking("untier", dataset.name, find_subscriber_conflicts(stores, dataset, units))
+            reject_blocking("untier", dataset.name, find_untier_obstacles(stores, dataset, units))
             for member in dataset.family:
                 prepare_return(stores, member, now, actor)
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=True)

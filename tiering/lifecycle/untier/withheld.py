@@ -16,7 +16,7 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.stores.waiting_rows import WaitingRows, reject_bad_sql
 from tiering.lifecycle.untier import api as untier
 from tiering.lifecycle.untier import tables as untier_tables
-from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
+from tiering.lifecycle.untier.obstacles import find_untier_obstacles
 from tiering.model import Dataset, Form, Unit
 from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.records import OPEN_STATES
@@ -73,7 +73,7 @@ def change_withheld(
     with untier.lock_untier(stores, root):
         tables = _list_withheld_tables(stores, dataset)
         if assignments is not None:
-            reject_blocking(operation, dataset.name, find_subscriber_conflicts(stores, root, list(tables)))
+            reject_blocking(operation, dataset.name, find_untier_obstacles(stores, root, list(tables)))
         for unit, table in tables.items():
             change = untier_tables.change_waiting_rows(stores, root, unit, table, action, now, actor)
             with change as (ledger, waiting), reject_bad_sql(operation, dataset):

@@ -2,7 +2,7 @@
 
 - The key is a unique index that contains the time. Otherwise, and for parents and children, it is the primary key or a
   unique index on NOT NULL columns.
-- The unit is one month, or one day if a month has more than 2 GiB.
+- The unit is one month, or one day if a month has more than 2 GiB. A hypertable's unit is made of whole chunks.
 - The parent is the target of a foreign key that cascades or is NOT NULL, unless it has SET NULL or SET DEFAULT, or over
   2% of the rows were written more than a week after their parent.
 - Estimates sample 32 MiB of a table, 2,000 documents, or the whole time column of a compressed hypertable. They assume
@@ -48,6 +48,8 @@ class TieringCandidate:
         stuck_days: the days whose partitions cannot move.
         children: the tables whose rows move with its rows.
         profile, sizes: how its rows would be copied, and their sizes in a sample.
+        chunk_unit: the unit that fits a hypertable's chunks.
+        exports_chunks: whether they would leave whole, and be copied in compressed form.
     """
 
     kind: str
@@ -63,6 +65,8 @@ class TieringCandidate:
     children: list[TieringCandidate] = field(default_factory=list)
     profile: CopyProfile = CopyProfile()
     sizes: RowSizes = RowSizes()
+    chunk_unit: Span | None = None
+    exports_chunks: bool = False
 
     @property
     def family(self) -> list[TieringCandidate]:
@@ -114,7 +118,9 @@ def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCand
 
 
 def unit_length(candidate: TieringCandidate) -> Span:
-    """Choose a month, unless the fullest one would be too large."""
+    """Choose a month, unless the fullest one would be too large or chunks call for another unit."""
+    if candidate.chunk_unit:
+        return candidate.chunk_unit
     months: dict[tuple[int, int], float] = {}
     for day, count in candidate.days.items():
         if day:
@@ -146,6 +152,8 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
         profile = replace(member.profile, hot_copies=copies)
         cost += estimate_rows(profile, sizes, member.row_count * due_share, member.data_bytes * due_share)
     freed_bytes = round(size * due_share)
+    if candidate.exports_chunks:
+        cost = replace(cost, extra_bytes=freed_bytes, wal_bytes=freed_bytes)
     lake = cost.lake_bytes
     price = dict(prices.gib_month)
     per_month = (freed_bytes * price.get("hot", 0) - lake * price.get(StorageClass.STANDARD, 0)) / GIB

@@ -63,10 +63,11 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
     return "\n".join(lines)
 
 
-def trial_policy(candidate: TieringCandidate) -> str:
+def trial_policy(candidate: TieringCandidate, age: Span | None = None) -> str:
     """Return a policy of one candidate, for the parser and the checks of an installation."""
     datasets = {member.dataset: member.entry for member in candidate.family}
-    return dump_yaml(CLASS_NAME, {"warm_to_cold": "1d", "retention": RETENTION}) + dump_yaml("datasets", datasets)
+    ages = {"warm_to_cold": str(age or "1d"), "retention": RETENTION}
+    return dump_yaml(CLASS_NAME, ages) + dump_yaml("datasets", datasets)
 
 
 def inline_entry(candidate: TieringCandidate) -> str:

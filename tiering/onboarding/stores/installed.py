@@ -57,6 +57,7 @@ _DEPENDENTS = f"""
          pg_identify_object_as_address(refclassid, refobjid, refobjsubid) used
     WHERE array_to_string(used.object_names[:2], '.') ~ %(ours)s
       AND array_to_string(one.object_names[:2], '.') !~ %(ours)s
+      AND NOT (one.type = 'table' AND one.object_names[1] = '_timescaledb_internal')  -- a chunk of ours
       AND NOT (one.type = 'trigger' AND starts_with(one.object_names[3], '{TRIGGER_PREFIX}')) ORDER BY 1"""
 
 

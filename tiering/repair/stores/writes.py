@@ -15,8 +15,8 @@ from tiering.model.repair import RowState
 from tiering.repair.plan import TableShape, TriggerChoice, describe_triggers
 from tiering.repair.stores.rows import SelectedRow, batch_relation, find_rows
 from tiering.repair.stores.triggers import count_writes, suppress_triggers
-from tiering.stores.postgres.compressed_writes import has_compressed_chunks, prepare_write
 from tiering.stores.postgres.connection import column_list, execute, execute_format, identifier
+from tiering.stores.postgres.hypertables.compressed_writes import has_compressed_chunks, prepare_write
 from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.rows.children import columns_equal

@@ -212,11 +212,11 @@ def has_dropped_column(connection: Connection, table: str) -> bool:
     return bool(fetch(connection, statement, (regclass(table),)))
 
 
-def would_change_types(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
-    """Return whether `sync_columns` would change a column's type, which fails while a view depends on the column."""
+def find_type_changes(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> list[WantedColumn]:
+    """List the columns whose type `sync_columns` would change, which fails while a view depends on the column."""
     types = {name: kind for _, name, kind, _ in numbered_columns(connection, table)}
     ids = _match_columns(connection, table, wanted)
-    return any(column.field_id in ids and types[ids[column.field_id]] != column.pg_type for column in wanted)
+    return [column for column in wanted if column.field_id in ids and types[ids[column.field_id]] != column.pg_type]
 
 
 def are_columns_synced(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:

@@ -108,6 +108,10 @@ class MoveDetails(BaseModel):
     """The fingerprint of the rows before their compression."""
     segments_stamp: str = ""
     """Identifies the segments that were found to have `compressed_fingerprint`."""
+    chunks_stamp: str = ""
+    """Identifies the state of a hypertable's chunks in which they had `copied_fingerprint`."""
+    outdated_at: datetime | None = None
+    """When the move was cancelled because its source had changed."""
 
     # Documents
     copied_fingerprint: FingerprintJson | None = None

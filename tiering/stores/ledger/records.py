@@ -54,7 +54,7 @@ class MoveRecord:
 
     @property
     def is_direct_export(self) -> bool:
-        """Whether it takes hot documents to the lake, without the warm collection."""
+        """Whether it takes hot documents or chunks to the lake, without the warm tier."""
         return self.transition is Transition.HOT_TO_WARM and is_object_url(self.target)
 
     @property

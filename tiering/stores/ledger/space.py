@@ -19,15 +19,18 @@ def sum_extra_bytes(connection: Connection, copying: list[str], passing: list[st
 
     Args:
         connection: to the ledger.
-        copying: the datasets whose rows are copied out of the hot tier. An exported partition of another is no copy.
+        copying: the datasets whose rows are copied out of the hot tier. Of another's exported units, only what
+            decompression has added counts.
         passing: the datasets whose warm units are on their way to the lake.
         since: the warm units of the other datasets count if they were written after this.
     """
     statement = f"""
         SELECT coalesce(sum(size), 0) FROM (
             SELECT (details->>'reserved_bytes')::bigint FROM tiering.move WHERE {_RUNNING}
-            UNION ALL SELECT size_bytes FROM tiering.trash t LEFT JOIN tiering.move USING (move_id)
-                WHERE {_IN_DATABASE} AND (t.dataset = ANY(%(copying)s) OR transition IN ('merge', 'compress'))
+            UNION ALL SELECT CASE WHEN t.dataset = ANY(%(copying)s) OR transition IN ('merge', 'compress')
+                                  THEN size_bytes
+                                  WHEN transition = 'warm-to-cold' THEN greatest(0, size_bytes - bytes_before) END
+                FROM tiering.trash t LEFT JOIN tiering.move USING (move_id) WHERE {_IN_DATABASE}
             UNION ALL SELECT size_bytes FROM tiering.unit WHERE tier = 'warm' AND dataset = ANY(%(copying)s)
                 AND (dataset = ANY(%(passing)s) OR changed_at > %(since)s)
         ) copies (size)"""
@@ -43,6 +46,7 @@ def read_hot_row_bytes(connection: Connection, unit: Unit) -> float:
     """Return the mean size of a unit's rows, with their indexes, when it last left the hot tier; 0 if unknown."""
     statement = """SELECT bytes_before::float8 / row_count FROM tiering.move
                    WHERE dataset = %s AND begin_at = %s AND transition = 'hot-to-warm' AND row_count > 0
+                     AND NOT details ? 'chunks_stamp'
                    ORDER BY move_id DESC LIMIT 1"""
     return float(fetch_value(connection, statement, (unit.dataset, unit.begin)) or 0)
 

@@ -71,6 +71,12 @@ def set_reclaimed(connection: Connection, store: str, location: str, *, is_gone:
     execute(connection, statement, (is_gone, store, location, is_gone))
 
 
+def set_size(connection: Connection, store: str, location: str, size_bytes: int) -> None:
+    """Record the size of trash that was filled after it had been recorded."""
+    statement = "UPDATE tiering.trash SET size_bytes = %s WHERE store = %s AND location = %s"
+    execute(connection, statement, (size_bytes, store, location))
+
+
 def put_in_trash(
     connection: Connection, unit: Unit, store: str, location: str, size_bytes: int, now: datetime, kept: timedelta
 ) -> None:

@@ -15,6 +15,7 @@ from tiering.policy.inventory import COLUMNS_MAX, InventoryItem, TablePart, eval
 from tiering.policy.obstacles import Obstacle
 from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
+from tiering.stores.postgres.hypertables.jobs import find_unsafe_refreshes, find_unsafe_retentions
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows.catalog import TREE
@@ -213,6 +214,8 @@ def find_table_obstacles(connection: Connection, dataset: Dataset, part: TablePa
     items = _read_items(connection, _STAYING_BRANCHES, oids, part, arguments)
     if is_by_rows:
         items += [InventoryItem(table, regclass(table), *row) for row in _list_readers(connection, dataset, oids)]
+    if arguments["is_hypertable"]:
+        items += [*find_unsafe_refreshes(connection, dataset), *find_unsafe_retentions(connection, dataset)]
     return evaluate_items(dataset, items, part, is_installed=has_companions)
 
 

@@ -86,7 +86,7 @@ def create_default_partition(connection: Connection, table: str, parent: str) ->
 
 
 def conflicting_jobs(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
-    """Yield the settings of pg_partman and TimescaleDB that lose data beside tiering, each with its remedy."""
+    """Yield the settings of pg_partman that lose data beside tiering, each with its remedy."""
     configuration = fetch_value(
         connection,
         """SELECT c.oid::regclass::text FROM pg_extension JOIN pg_class c ON relnamespace = extnamespace
@@ -96,13 +96,6 @@ def conflicting_jobs(connection: Connection, table: str) -> Iterator[tuple[str, 
     retention = sql.SQL("SELECT retention FROM {} WHERE parent_table = %s")
     if configuration and (age := fetch_value(connection, retention.format(sql.SQL(configuration)), (table,))):
         yield f"pg_partman removes partitions after {age}, moved or not", f"Set retention to NULL in {configuration}."
-    for (age,) in _query_timescale_view(
-        connection, table, "config ->> 'drop_after'", "jobs", "proc_name = 'policy_retention'"
-    ):
-        yield f"TimescaleDB drops chunks after {age}, moved or not", "Call remove_retention_policy() for the table."
-    for (view,) in _query_timescale_view(connection, table, "view_name", "continuous_aggregates"):
-        cause = f"the continuous aggregate {view} loses a range that is refreshed after its rows have moved"
-        yield cause, "Keep the start_offset of its refresh policy below the age at which rows move."
 
 
 def is_hypertable(connection: Connection, table: str) -> bool:

@@ -58,6 +58,14 @@ class DerivedRelation(Protocol):
         """Return the subquery, with an alias, for the rows of the table whose `ctid` meets a condition."""
 
 
+class DividedTable(sql.Composed):
+    """A table without `ctid`s, such as a compressed hypertable, with conditions that each row meets exactly one of."""
+
+    def __init__(self, table: str, conditions: Sequence[sql.Composable]) -> None:
+        super().__init__([identifier(table)])
+        self.conditions = conditions
+
+
 @dataclass(frozen=True, slots=True)
 class Piece:
     """Some rows of a table: the `condition` on its `ctid`, and the `relation` that yields them."""
@@ -146,7 +154,7 @@ class SplitRelation:
 def split_relation(
     database: Postgres, relation: sql.Composable, subject: str, piece_bytes: int = PIECE_BYTES, readers: int = 1
 ) -> SplitRelation:
-    """Split a table or a `DerivedRelation`. Any other relation, such as a view or a partitioned table, is one piece.
+    """Split a table, a `DerivedRelation` or a `DividedTable`. Any other relation, such as a view, is one piece.
 
     Args:
         database: where the relation is. What the caller's open transaction has written is not seen.
@@ -155,6 +163,9 @@ def split_relation(
         piece_bytes: the most that a piece has in blocks, and again in TOASTed values besides those of its first row.
         readers: make the number of block ranges a multiple of this, unless they would be tiny.
     """
+    if isinstance(relation, DividedTable):
+        pieces = tuple(Piece(condition, _restrict(relation, condition)) for condition in relation.conditions)
+        return SplitRelation(database, relation, subject, pieces)
     whole = Piece(sql.SQL("true"), relation)
     table = identifier(relation.table) if isinstance(relation, DerivedRelation) else relation
     if not isinstance(table, sql.Identifier):

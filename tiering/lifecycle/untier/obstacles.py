@@ -1,6 +1,6 @@
-"""Keep the inserts of an untier from stopping a subscriber that still has those rows.
+"""What stops an untier: a subscriber that still has the rows, or a job that would drop them.
 
-The obstacles that block moves do not block an untier. This check applies only if the database may have subscribers.
+The other obstacles, which block moves, do not block an untier.
 """
 
 from __future__ import annotations
@@ -12,13 +12,24 @@ from tiering.policy.inventory import InventoryItem, TablePart, evaluate_items
 from tiering.policy.obstacles import Obstacle
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, partitions
+from tiering.stores.postgres.hypertables.jobs import find_unsafe_retentions
+from tiering.stores.postgres.owner_partitions import is_hypertable
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 
-def find_subscriber_conflicts(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:
-    """List the publications that would send the units' rows a second time, unless they are acknowledged. Read-only."""
+def find_untier_obstacles(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:
+    """List what makes the return of some units unsafe, unless it is acknowledged. Read-only."""
     if dataset.form is not Form.TABLE or not units:
         return []
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        has_chunks = dataset.table and is_hypertable(connection, dataset.table)
+        jobs = list(find_unsafe_retentions(connection, dataset)) if has_chunks else []
+    job_obstacles = evaluate_items(dataset, jobs, TablePart.ROWS, is_installed=False)
+    return [*job_obstacles, *_find_subscriber_conflicts(stores, dataset, units)]
+
+
+def _find_subscriber_conflicts(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:
+    """List the publications that would send the units' rows a second time."""
     conflicts = []
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         if not inventory.may_have_subscribers(connection):

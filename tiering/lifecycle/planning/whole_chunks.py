@@ -1,0 +1,61 @@
+"""Decide which units of a hypertable leave as whole chunks (tables/chunk_export.py), and not by rows. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle.plan.moves import passes_warm_tier
+from tiering.model import Dataset, State, Unit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.hypertables import chunks as hypertable
+from tiering.stores.postgres.hypertables.chunks import Chunk
+
+UNCOMPRESSED_ROWS_MAX = 50_000
+BATCHES_MAX = 1_000_000
+"""The commit reads a unit's uncompressed rows and the headers of its batches while the hypertable is locked."""
+
+ATTEMPTS_MAX = 2
+ATTEMPTS_WINDOW = timedelta(hours=1)
+"""A unit whose rows have changed during this many recent exports moves by rows, which writers cannot hold up."""
+
+
+def find_whole_chunks(stores: Stores, dataset: Dataset, units: Sequence[Unit], now: datetime) -> dict[Unit, int]:
+    """Return those of some hot units that can leave as whole chunks, with their size on disk."""
+    # With two databases, the chunks could not be dropped in the transaction that commits the move.
+    if not (units and dataset.table and dataset.policy.skips_warm and stores.is_one_database) or dataset.parent:
+        return {}
+    with stores.hot.transaction("list chunks of", dataset.table) as connection:
+        all_chunks = hypertable.list_chunks(connection, dataset)
+        if not all_chunks or not hypertable.can_drop_chunks(connection, dataset.table):
+            return {}
+        # A move that has begun by rows continues that way.
+        sealed_parts = partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
+    begun = {part.begin for part in sealed_parts}
+    sizes = {}
+    for unit in units:
+        if unit.begin not in begun and passes_warm_tier(dataset, unit, now) and not _keeps_changing(stores, unit, now):
+            with stores.hot.transaction("measure chunks of", unit.name) as connection:
+                if chunks := select_chunks(connection, all_chunks, unit):
+                    sizes[unit] = hypertable.measure_chunks(connection, chunks)
+    return sizes
+
+
+def select_chunks(connection: Connection, all_chunks: Sequence[Chunk], unit: Unit) -> list[Chunk]:
+    """Return a unit's chunks if they lie wholly within it, and nearly all of their rows are compressed."""
+    chunks = [chunk for chunk in all_chunks if chunk.begin < unit.end and unit.begin < chunk.end]
+    batch_tables = hypertable.list_batch_tables(chunks)
+    if not batch_tables or any(chunk.begin < unit.begin or unit.end < chunk.end for chunk in chunks):
+        return []
+    if hypertable.has_more_tuples(connection, [chunk.name for chunk in chunks], UNCOMPRESSED_ROWS_MAX):
+        return []
+    has_batches = hypertable.has_more_tuples(connection, batch_tables, 0)
+    return chunks if has_batches and not hypertable.has_more_tuples(connection, batch_tables, BATCHES_MAX) else []
+
+
+def _keeps_changing(stores: Stores, unit: Unit, now: datetime) -> bool:
+    times = [move.details.outdated_at for move in stores.ledger.moves(unit.dataset, [State.RECLAIMED], unit.begin)]
+    return len([at for at in times if at and at > now - ATTEMPTS_WINDOW]) >= ATTEMPTS_MAX

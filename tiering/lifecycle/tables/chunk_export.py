@@ -1,0 +1,198 @@
+"""Move a unit's compressed chunks from the owner's hypertable directly to the lake.
+
+The seal copies them to a compressed stage table, and records their fingerprint and a stamp. The lake file is written
+from that copy, so its verification covers both. The commit locks the hypertable, compares the stamp, and drops the
+chunks; the copy becomes their trash. Until then the application reads and writes them as usual: new rows stay behind as
+late rows, and any other change cancels the move.
+
+The ledger records a HOT_TO_WARM move whose target is a lake object, as for documents (documents/hot_to_cold.py).
+
+Rejected alternatives:
+
+- `freeze_chunk` as the fence: the application's writes and pg_dump would fail, also for as long as a worker is down.
+- Dropping without a copy: the lake file would be the only one before the sweep has found it in every region.
+- A plain table as the trash: it has several times the chunk's size.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from functools import reduce
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.checkpoints import CheckpointReport
+from tiering.lifecycle.effects import SinglePassTransitionEffects, SourceChanged
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.move_context import MoveContext, compared_columns, verify_copy
+from tiering.lifecycle.pacer import pacer_of
+from tiering.lifecycle.planning.whole_chunks import find_whole_chunks, select_chunks
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema.table_layout import require_batches_movable
+from tiering.lifecycle.schema.value_changes import require_converted
+from tiering.lifecycle.tables.detach import follow_migration, require_unaltered
+from tiering.lifecycle.tables.supported_values import require_supported_values
+from tiering.lifecycle.tables.warm_to_cold import validate_and_export
+from tiering.model import Fingerprint, State, Transition
+from tiering.model.migration import ChangeKind
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
+from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres.connection import execute
+from tiering.stores.postgres.hypertables import chunks as hypertable
+from tiering.stores.postgres.hypertables.chunks import Chunk
+from tiering.stores.postgres.hypertables.compressed_copy import CompressedCopy, divide_chunks
+from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.pieces import DividedTable
+from tiering.stores.progress import Progress
+
+
+def exports_chunks(context: MoveContext) -> bool:
+    """Return whether a move takes whole chunks. Its seal decides."""
+    if context.record.transition is not Transition.HOT_TO_WARM:
+        return False
+    if context.record.state is State.PLANNED:
+        return bool(find_whole_chunks(context.stores, context.dataset, [context.unit], context.now))
+    return context.record.source == _copy_of(context).table
+
+
+class ChunkExport(SinglePassTransitionEffects):
+    """Exports the chunks of one unit. Each step raises SourceChanged if its copy is out of date."""
+
+    def seal(self, context: MoveContext) -> MoveRecord:
+        """Copy the chunks, and record what the later steps compare."""
+        stores = context.stores
+        dataset = context.dataset
+        copy = _copy_of(context)
+        context.columns()  # raises on an incompatible type change
+        require_converted(stores, dataset, tuple(ChangeKind))
+        require_supported_values(context)
+        numbered_columns = follow_migration(stores, dataset)
+        # The columns are read once for a group of moves, and a migration may have added one since.
+        if read_layout(stores, dataset).stored != context.stored_columns():
+            raise SourceChanged("seal", str(context.unit), f"{dataset.table} was altered")
+        with context.commit() as connection:
+            stores.ledger.require_lease(connection, context.record)
+            require_batches_movable(connection, dataset)
+            chunks = _require_chunks(context, connection)
+            copy.create(connection, chunks)
+            stamp = copy.read_stamp(connection, chunks)
+            require_unaltered(connection, dataset, numbered_columns)
+            size_bytes = hypertable.measure_chunks(connection, chunks)
+        try:
+            fingerprint = _copy_pieces(context, chunks)
+        except (errors.PermanentError, errors.VerificationError):
+            with context.commit() as connection:
+                _require_current_copy(context, connection, stamp)  # a migration or a job may be the cause
+            raise
+        with context.commit() as connection:
+            _require_current_copy(context, connection, stamp)
+            return context.advance(
+                connection,
+                State.SEALED,
+                source=copy.table,
+                row_count=fingerprint.row_count,
+                bytes_before=size_bytes,
+                details=MoveDetails(chunks_stamp=stamp, copied_fingerprint=fingerprint_to_json(fingerprint)),
+            )
+
+    def check_and_copy(self, context: MoveContext) -> CheckpointReport:
+        """Export the rows, and upload them if they pass."""
+        return validate_and_export(context, _copied_rows(context), context.dataset.table)
+
+    def copy(self, context: MoveContext) -> MoveRecord:
+        """Export the rows without validation."""
+        return lake_file.write_object(context, _copied_rows(context), context.stored_columns())
+
+    def verify(self, context: MoveContext) -> MoveRecord:
+        """Read the whole object back, and compare it with the fingerprint that PostgreSQL computed of the chunks."""
+        details = context.record.details
+        source = fingerprint_from_json(details.copied_fingerprint)
+        assert source is not None, "the seal has recorded it"
+        with context.commit() as connection:
+            _require_current_copy(context, connection, details.chunks_stamp)
+        hashed_names = {column.name for column in source.columns}  # the policy's `fingerprint` may have changed
+        columns = tuple(column for column in context.stored_columns() if column.name in hashed_names)
+        fingerprint = lake_file.fingerprint_object(context, columns)
+        verify_copy(str(context.unit), source, fingerprint, context.record.bytes_after)
+        return context.mark_verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
+
+    def commit(self, context: MoveContext) -> MoveRecord:
+        """Publish the object, drop the chunks and trash their copy, in one transaction."""
+        dataset = context.dataset
+        stamp = context.record.details.chunks_stamp
+        copy = _copy_of(context)
+        trash = partitions.trash_table(context.unit, context.record.move_id, "warm")
+        with context.commit() as connection:
+            chunks = _require_current_copy(context, connection, stamp)
+            require_batches_movable(connection, dataset)
+            size_bytes = hypertable.measure_chunks(connection, hypertable.list_chunks(connection, dataset, copy.table))
+            referenced_tables = owner_partitions.referenced_tables(connection, dataset.table)
+        with context.commit() as connection:
+            # Publishing waits for the bucket, so it comes before the lock for which the application waits.
+            record = lake_file.publish_object(context, connection, replaces=None)
+            context.record_trash(connection, "warm", trash, size_bytes)
+            for action in ("hot-to-warm", "warm-to-cold"):
+                context.audit(connection, action, rows=record.row_count, object=record.target)
+            lock_briefly(connection, dataset.table, copy.table, *(chunk.name for chunk in chunks), *referenced_tables)
+            _require_current_copy(context, connection, stamp)
+            copy.replace_chunks(connection, chunks, trash)
+        return record
+
+
+def _copy_of(context: MoveContext) -> CompressedCopy:
+    return CompressedCopy(context.dataset, context.unit)
+
+
+def _require_chunks(context: MoveContext, connection: Connection) -> list[Chunk]:
+    chunks = select_chunks(connection, hypertable.list_chunks(connection, context.dataset), context.unit)
+    if not chunks:
+        raise SourceChanged("export", str(context.unit), "its chunks were decompressed or dropped")
+    return chunks
+
+
+def _require_current_copy(context: MoveContext, connection: Connection, stamp: str) -> list[Chunk]:
+    """Return the unit's chunks; SourceChanged unless every row of the copy is still in them as it was copied."""
+    copy = _copy_of(context)
+    chunks = _require_chunks(context, connection)
+    if copy.read_stamp(connection, chunks) != stamp or copy.has_outdated_row(connection, chunks):
+        raise SourceChanged("export", str(context.unit), "its chunks were changed, recompressed or altered meanwhile")
+    return chunks
+
+
+def _copy_pieces(context: MoveContext, chunks: Sequence[Chunk]) -> Fingerprint:
+    """Fill the copy in short transactions, and return the fingerprint of the rows as the chunks have them."""
+    stores = context.stores
+    dataset = context.dataset
+    subject = str(context.unit)
+    columns = context.stored_columns()
+    with stores.hot.transaction("divide", subject) as connection:
+        row_count = hypertable.count_compressed_rows(connection, chunks)
+        conditions = divide_chunks(connection, dataset, chunks)
+    pacer = pacer_of(stores, stores.hot, dataset)
+    progress = Progress("copy chunks of", subject, row_count)
+    fingerprints = []
+    for condition in conditions:
+        pacer.wait()
+        with stores.hot.transaction("copy chunks of", subject) as connection:
+            execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            stores.ledger.require_lease(connection, context.record)
+            source, uncompressed_count = _copy_of(context).add_rows(connection, chunks, columns, condition)
+            fingerprints.append(pghash.fingerprint(connection, source, compared_columns(dataset, columns), dataset.key))
+        row_count += uncompressed_count
+        progress.advance(fingerprints[-1].row_count)
+    fingerprint = reduce(operator.add, fingerprints)
+    if fingerprint.row_count != row_count:
+        cause = f"its chunks have {row_count:,} rows by their batches, but {fingerprint.row_count:,} were read"
+        raise errors.FingerprintMismatch("seal", subject, cause, "REINDEX the chunks, and `tiering release` the unit.")
+    return fingerprint
+
+
+def _copied_rows(context: MoveContext) -> sql.Composable:
+    with context.commit() as connection:
+        chunks = _require_current_copy(context, connection, context.record.details.chunks_stamp)
+        return DividedTable(context.record.source, divide_chunks(connection, context.dataset, chunks))
