@@ -10,14 +10,14 @@ from contextlib import closing
 
 import psycopg2
 import pytest
+from pydantic import SecretStr
 
-from tests.runbooks.lost import new_directory
+from tests.support.servers.older_postgres import older_postgres
 from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tests.support.tiered_bars import remarks, session
 from tests.upgrade.releases import check_out
-from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow
 
@@ -105,25 +105,29 @@ def test_the_next_run_replaces_the_views_of_a_release(fresh_settings, tmp_path):
 
 
 @pytest.fixture
-def jit_site(monkeypatch, tmp_path):
-    """An installation on the system's PostgreSQL, because the embedded one has no JIT."""
-    monkeypatch.setenv("TIERING_SERVERS_PREFER_PATH", "true")
-    with new_directory() as directory, Stack(directory / "stack", services=("postgres", "s3")) as stack:
-        site = create_site(stack.settings(), tmp_path)
-        if site.sql("SELECT pg_jit_available()") != [(True,)]:
-            pytest.skip("no PostgreSQL with JIT is installed here")
+def jit_site(fresh_settings, tmp_path):
+    """An installation on Debian's PostgreSQL 15, because the embedded server has no JIT."""
+    with older_postgres(15) as url, closing(SiteLakeService()) as service:
+        urls = dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(url("shop")))
+        site = create_site(service.configure(fresh_settings.model_copy(update=urls)), tmp_path)
         site.ok("install")
+        site.move("orders", "warm-to-cold")
+        service.start(site)
         yield site
+
+
+def test_each_check_runs_once_with_the_older_planner(jit_site):
+    for statement in STATEMENTS:
+        assert count_checks(jit_site, f"SET jit = off; {statement.format('history.orders')}") == ONCE, statement
 
 
 def test_doctor_names_the_readers_with_jit_until_its_hint_is_followed(jit_site):
     site = jit_site
-    [(database,)] = site.sql("SELECT current_database()")
     assert "jit = off" in remarks(site, "history.orders")
     roles = [f'"Reader {number}"' for number in range(3)]
     for role in roles:
         site.sql(f"CREATE ROLE {role}; ALTER ROLE {role} SET search_path = history, public")
-    site.sql(f"ALTER ROLE {roles[1]} SET jit = off; ALTER ROLE {roles[2]} IN DATABASE {database} SET jit = on")
+    site.sql(f"ALTER ROLE {roles[1]} SET jit = off; ALTER ROLE {roles[2]} IN DATABASE shop SET jit = on")
     (hint,) = re.findall("`(ALTER ROLE .*)`", remarks(site, "history.orders"))
     assert [role in hint for role in roles] == [True, False, True]
     site.sql(hint)
