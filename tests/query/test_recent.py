@@ -60,6 +60,7 @@ LOOKALIKES = (
     "SELECT * FROM bars WHERE symbol = 'S5' AND qty + 0 > 0 ORDER BY ts DESC LIMIT 1",
     "SELECT * FROM bars WHERE symbol = 'S3' ORDER BY ts DESC LIMIT 1",
     "SELECT max(ts) FROM bars WHERE symbol = 'nobody'",
+    "SELECT max(ts) FROM bars WHERE (qty / 10)::real = 7e-1 OR qty = 1",
     "SELECT max(ts), count(*) FROM bars",
     "SELECT max(ts) FILTER (WHERE qty = 1) FROM bars",
     "SELECT max(ts) FROM bars GROUP BY symbol ORDER BY 1",

@@ -157,6 +157,8 @@ def _is_repeatable(condition: Node, use: TableUse, time: str, text_columns: Coll
         if node["class"] == "COLUMN_REF":
             if use.column_of(node) in (None, *text_columns):
                 return False
+        elif node["class"] == "CONSTANT" and node["value"]["type"]["id"] == "DOUBLE":
+            return False  # DuckDB writes 1e-1 back as 0.1, which a `real` is compared with in another way
         elif not _is_scalar(node):
             return False
     return True
