@@ -49,13 +49,15 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
             seconds = dict.fromkeys(readers, 0.0)
             for number, statement in queries.items():
                 answers = {}
+                figures = []
                 for name, read in readers.items():
                     answers[name], used = _measure(ground, read, statement)
                     seconds[name] += used
+                    figures.append(f"{name} {used:.2f}")
+                ground.say(f"{number}: {', '.join(figures)}")
                 assert answers["twin"], f"{number} has no rows to compare"
                 different |= {f"{number} {n}" for n in readers if not is_same_value(answers[n], answers["twin"])}
             rounds.append(seconds)
-            ground.say(", ".join(f"{name} {used:.1f}" for name, used in seconds.items()))
     note = ", ".join(sorted(different)) or f"{len(queries)} answers of each engine equal the twin's"
     yield at_most(DIFFERENT, "answers", len(different), 0, note, None, "")
     note = f"all queries at scale {scale}, in a running process, with PostgreSQL and the object store"
