@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -109,7 +110,9 @@ def test_keys_on_every_node_of_a_cluster(fresh_settings: Settings, redis_url: Se
             client.set(f"row:positions:{who}|600519", "100")
             client.set(f"row:alert_triggers:{who.encode().hex()}", b"V\xa7user_id\xa6" + who.encode())
         client.set("ticket:1:rows", f"{NEIGHBOUR}{PERSON}{PERSON}")
+        client.set("ticket:2:stored", zlib.compress(f"{PERSON} ".encode() * 9))
         assert erase_person(people.stores, WHO, "request 32", "test", NOW)["complete"]
+        assert client.exists("ticket:2:stored") == 0
         assert client.exists(f"session:{PERSON}") == client.exists(f"watchlist:{{{PERSON}}}") == 0
         assert client.exists(SESSION.key(PERSON).text) == client.exists("ticket:1:rows") == 0
         assert client.exists(f"row:alert_triggers:{PERSON.encode().hex()}") == 0

@@ -16,8 +16,8 @@ from tiering.stores.redis.heat import HeatCounters
 CACHE_PREFIXES = (b"row:", b"latest:", b"signals:", b"inference:", b"analysis:")
 """Key prefixes of cached rows and results (tiering/access/plan/keys.py). The owner is in the key or the value."""
 
-TICKETS = "ticket:*:rows"
-"""Pending results of lake queries. They are compressed and cannot be searched, so all of them are deleted."""
+TICKETS = (b"ticket:*:stored", b"ticket:*:rows")
+"""Results of lake queries, the latter of older clients. They are compressed and cannot be searched, so all go."""
 
 MARKER = "tiering:erasures"
 """Holds a hash of the erasures that this Redis has seen. A restore brings back an older value, or none."""
@@ -47,7 +47,7 @@ def purge_stale_cache(redis: HeatCounters, digest: str, *, dry_run: bool) -> int
     count = 0
     with redis.client("remove", "cached results") as client:
         for key in map(_to_bytes, client.scan_iter(count=1000)):
-            if key.startswith(CACHE_PREFIXES) or fnmatchcase(key, TICKETS.encode()):
+            if key.startswith(CACHE_PREFIXES) or _is_ticket_result(key):
                 count += 1 if dry_run else client.unlink(key)
     if not dry_run:
         set_marker(redis, digest)
@@ -96,8 +96,13 @@ def remove_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callabl
     """Delete the keys that `count_keys` finds, and all pending query results."""
     if redis.url is not None:
         with redis.client("remove keys of", "the person") as client:
-            for key in [*_matching_keys(client, keys, has_mention), *client.scan_iter(match=TICKETS, count=1000)]:
+            tickets = map(_to_bytes, client.scan_iter(match="ticket:*", count=1000))
+            for key in [*_matching_keys(client, keys, has_mention), *filter(_is_ticket_result, tickets)]:
                 client.unlink(key)
+
+
+def _is_ticket_result(key: bytes) -> bool:
+    return any(fnmatchcase(key, pattern) for pattern in TICKETS)
 
 
 def _matching_keys(client: Any, keys: Collection[str], has_mention: Callable[[bytes], object]) -> Iterator[bytes]:
