@@ -85,7 +85,7 @@ def test_reader_cpu_is_that_of_the_latest_minute(aws):
         point["Dimensions"] = [{"Name": "DBInstanceIdentifier", "Value": f"{name}-{number}"}]
         aws.client("cloudwatch").put_metric_data(Namespace="AWS/RDS", MetricData=[point])
     assert open_postgres_operator(arn).measure_readers(NOW) == {f"{name}-1": 0.75}
-    assert OperatedReplicas(open_postgres_operator(arn), SecretStr("")).measure(NOW)[1] == 0.99, "the writer is busier"
+    assert OperatedReplicas(open_postgres_operator(arn), SecretStr("")).measure(NOW)[1] == 0.75, "not the busier writer"
 
 
 def test_fencing_requires_a_dedicated_parameter_group(aws):

@@ -163,18 +163,8 @@ class Aurora(PostgresOperator):
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
         """Return each reader's CPU utilization in the latest minute that CloudWatch has."""
-        return self._measure_instances(self._readers() or list(self._instances()), now)
-
-    @override
-    def measure_primary(self, now: datetime) -> dict[str, float]:
-        """Return the writer's CPU utilization."""
-        members = self._describe_cluster()["DBClusterMembers"]
-        writers = [member["DBInstanceIdentifier"] for member in members if member["IsClusterWriter"]]
-        return self._measure_instances(writers, now)
-
-    def _measure_instances(self, names: list[str], now: datetime) -> dict[str, float]:
         shares = {}
-        for name in names:
+        for name in self._readers() or self._instances():
             minutes = self._cloudwatch.call(
                 "get_metric_statistics",
                 Namespace="AWS/RDS",
@@ -188,6 +178,11 @@ class Aurora(PostgresOperator):
             if minutes:
                 shares[name] = max(minutes, key=lambda minute: minute["Timestamp"])["Average"] / 100
         return shares
+
+    @override
+    def measure_primary(self, now: datetime) -> dict[str, float]:
+        """Return nothing. Tiering reads only from the writer, so a busy one would add idle readers up to the limit."""
+        return {}
 
     def _describe_cluster(self) -> Any:
         return self._rds.call("describe_db_clusters", DBClusterIdentifier=self._name.name)["DBClusters"][0]

@@ -77,4 +77,4 @@ class PostgresOperator(Promoter, Resizer, Protocol):
         """Return the CPU utilization of each replica, or of the primary if there are no replicas."""
 
     def measure_primary(self, now: datetime) -> dict[str, float]:
-        """Return the CPU utilization of the primary, by its name."""
+        """Return the CPU utilization of the primary, by its name, if another replica would take reads from it."""
