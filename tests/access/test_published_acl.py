@@ -58,6 +58,7 @@ def test_the_published_rules_suffice(site, grant):
         assert collect().values
     assert {remark.verdict for remark in check_redis_server("redis", url)} == {DoctorVerdict.OK}
     site.ok("heartbeat", "--seconds", 1)
+    site.ok("sessions", "show")
     for kind in ("full", "aof"):
         site.ok("backup", "redis", "--kind", kind, "--no-prove")
     assert "refuses" not in site.ok("backup", "configuration", "--json").out
