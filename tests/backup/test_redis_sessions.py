@@ -1,6 +1,9 @@
 """A restore of Redis serves no stale row, keeps newer sessions, and says that it undoes logouts."""
 
 import asyncio
+import os
+import pty
+import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -9,10 +12,12 @@ from redis import Redis
 from tests.backup.small_redis import back_up, restore
 from tests.support.setups.access_client import EASY, configuration, one_redis, run, until_values_are_taken
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
+from tests.text.outputs import terminal
 from tiering.access import PREFS, SESSION, open_access
 from tiering.access.read.by_key import LEASE_MS
 from tiering.access.stores.cache.entries import FENCE_SCRIPT, NOTHING, FillLease, new_token, pack_header
 from tiering.backup.stores.redis.keys import copy_keys
+from tiering.cli import commands as cli
 from tiering.erasure.stores.redis import MARKER
 
 pytestmark = pytest.mark.slow
@@ -73,11 +78,35 @@ def test_restore_under_a_running_client(site, name):
             await access.forget(sessions[1])
             refused = await asyncio.to_thread(site.tiering, *command)
             assert (refused.code, WARNING in refused.err) == (1, True)
+            assert approval[0] in refused.err
             assert WARNING not in (await tiering(*command, *approval, "--no-sessions")).err
             assert await access.get_many(sessions) == ["new", None]
 
     with site.entered():
         run(work())
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_a_terminal_is_asked_before_sessions_return(site, redis, name):
+    redis.set("session:ann", "old")
+    site.ok("backup", "redis", "--no-prove")
+
+    def is_revived(answer, *options):
+        redis.flushall()  # an empty destination needs no approval, so nothing else stops for the warning
+        ours, theirs = pty.openpty()
+        os.write(ours, answer)
+        stdin = sys.stdin
+        try:
+            with open(theirs) as sys.stdin, terminal(), site.entered():
+                assert cli.run([*COMMANDS[name][0], *options]) == 0
+        finally:
+            sys.stdin = stdin
+            os.close(ours)
+        return redis.exists("session:ann")
+
+    assert not is_revived(b"n\n")
+    assert is_revived(b"\n")
+    assert is_revived(b"n\n", "--sessions")
 
 
 def test_compose_offers_to_leave_sessions_out(site, redis):

@@ -12,7 +12,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import backup_location, output
-from tiering.cli.common import Cluster, Json, Sessions, actor, run_in_foreground
+from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, run_in_foreground
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, StoreName
 from tiering.model.text import format_bytes, plural
 
@@ -296,6 +296,7 @@ def verify(
 
 
 def restore(
+    context: typer.Context,
     store: Annotated[StoreName, typer.Option(help="The store to restore.")],
     into: Annotated[
         str, typer.Option(help="An empty directory (postgresql), a server's URL, or env:NAME to read the URL.")
@@ -340,6 +341,7 @@ def restore(
         raise typer.BadParameter("it applies only to redis", param_hint="--no-sessions")
     if sessions and store is StoreName.REDIS:
         output.note(f"Warning: {SESSIONS_WARNING}")
+        sessions = confirm_sessions(context)
     destination = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
     if abort:
         summary = api.abort_mongo_restore(destination, datetime.now(UTC))

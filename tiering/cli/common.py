@@ -118,6 +118,14 @@ def confirm_deletion(question: str) -> None:
         output.exit_on_problems(["Cancelled; nothing was deleted."])
 
 
+def confirm_sessions(context: typer.Context) -> bool:
+    """Return whether to restore sessions, after the warning. Only a terminal without --sessions is asked."""
+    if is_option_given(context, "sessions") or not is_interactive():
+        return True
+    output.note("Restore the sessions? [Y/n]")
+    return sys.stdin.readline().strip().lower() in ("", "y", "yes")
+
+
 def confirm_future(now: datetime, yes: bool, verb: str, preview: Callable[[], output.Table]) -> None:
     """If a person at a terminal gave a future --at, show what the command would destroy, and ask. Scripts go on.
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, Sessions, actor, parse_time_option
+from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, is_option_given, parse_time_option
 from tiering.cli.embedded import DEFAULT_DIRECTORY, REDUNDANT_REPORTS, Directory, show_progress
 from tiering.cli.reconcile import reconciled_tables
 from tiering.cli.startup import describe_addresses, start_platform
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 
 def rebuild(
+    context: typer.Context,
     to: Annotated[
         str, typer.Option(metavar="<time>", help="A time with zone, or `latest`: each store's own latest point.")
     ] = "latest",
@@ -53,11 +54,16 @@ def rebuild(
     from tiering.recovery import open_machine, plan_rebuild, run_rebuild
 
     with show_progress(REDUNDANT_REPORTS) as report:
-        machine = replace(open_machine(directory, report, timeline, cluster), with_sessions=sessions)
+        machine = open_machine(directory, report, timeline, cluster)
+        if is_option_given(context, "sessions"):
+            machine = replace(machine, with_sessions=sessions)
         plan = plan_rebuild(machine, target)
-        if sessions and any(step.store is StoreName.REDIS for step in plan.steps):
-            output.note(f"Warning: {SESSIONS_WARNING}")
-        if not dry_run:
+    if machine.with_sessions and any(step.store is StoreName.REDIS for step in plan.steps):
+        output.note(f"Warning: {SESSIONS_WARNING}")
+        machine = replace(machine, with_sessions=dry_run or confirm_sessions(context))
+    if not dry_run:
+        with show_progress(REDUNDANT_REPORTS) as report:  # a new spinner, because one would draw over the question
+            machine = replace(machine, report=report)
             begin = partial(start_platform, directory, report) if start else None
             result = run_rebuild(machine, plan, actor(), reapply_erasures, begin)
     notes = plan.notes if dry_run else plan.notes + result.warnings

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,7 +12,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, Sessions, actor, parse_time_option, run_in_foreground
+from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, parse_time_option, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
@@ -119,6 +120,7 @@ def _drill_tables(report: DrillReport, title: str) -> list[output.Table]:
 
 
 def recover(
+    context: typer.Context,
     to: Target = "",
     into: Annotated[
         list[str] | None, typer.Option(metavar="<store=destination>", help="Repeat for each store.")
@@ -166,6 +168,8 @@ def recover(
     plan = api.plan_recovery(to, destinations, timeline, cluster, sessions)
     output.note(plan.markdown)
     require_approval(plan, approve, confirm)
+    if plan.revives_sessions:
+        plan = replace(plan, with_sessions=confirm_sessions(context))
     show_outcome(api.run_recovery(destinations, plan, approve, actor(), reapply_erasures), as_json)
 
 

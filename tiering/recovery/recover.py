@@ -66,6 +66,11 @@ class RecoveryPlan:
     with_sessions: bool = field(default=True, kw_only=True)
 
     @property
+    def revives_sessions(self) -> bool:
+        """Whether it undoes the logouts since a backup of Redis."""
+        return self.with_sessions and any(step.store is StoreName.REDIS for step in self.steps)
+
+    @property
     def moment(self) -> str:
         """The recovery target as text."""
         return format_time(self.at, TimeStyle.SECOND)
@@ -100,7 +105,7 @@ class RecoveryPlan:
             for step in self.steps
         ]
         lines += [line for warning in self.warnings for line in ("", f"Warning: {warning}")]
-        if self.with_sessions and any(step.store is StoreName.REDIS for step in self.steps):
+        if self.revives_sessions:
             lines += ["", f"Warning: {SESSIONS_WARNING}"]
         if self.needs_approval:
             lines += ["", f"**Existing data will be overwritten.** To approve, write: `{self.phrase}`"]

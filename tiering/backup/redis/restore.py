@@ -124,7 +124,7 @@ def restore_keys(
     """
     keys_before = count_keys(into)
     if keys_before and not is_approved:
-        hint = "Choose an empty destination, or approve replacing keys with the same names."
+        hint = "Choose an empty destination, or approve replacing keys with the same names: --overwrite."
         raise HeldError("restore", f"redis/{backup.source}", f"the destination has {plural(keys_before, 'key')}", hint)
     # The backup is loaded and checked first, so that a damaged one never changes the destination.
     with open_loaded_backup(catalogue, backup, servers, scratch) as copy, _undone_on_error(into, scratch) as undo_log:

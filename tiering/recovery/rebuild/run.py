@@ -86,6 +86,7 @@ class _RebuildJournal:
     is_restored: bool = False
     reconciled: Reconciled | None = None
     backups: dict[str, str] = field(default_factory=dict)
+    with_sessions: bool = True
 
     def save(self, directory: Path) -> None:
         write_restore_journal(directory, TypeAdapter(_RebuildJournal).dump_python(self, mode="json"))
@@ -101,7 +102,10 @@ def open_machine(directory: Path, report: Report, timeline: int | None = None, c
     kit = load_recovery_settings()
     external = find_given_services(directory)
     catalogue = open_catalogue(kit, for_transfer=True)
-    return RebuildMachine(directory.resolve(), kit, catalogue, external, report, timeline, cluster)
+    machine = RebuildMachine(directory.resolve(), kit, catalogue, external, report, timeline, cluster)
+    # Sessions that an interrupted rebuild was to leave out must not return because its rerun lacks the option.
+    journal = _RebuildJournal.load(machine.directory)
+    return replace(machine, with_sessions=journal.with_sessions) if journal else machine
 
 
 def plan_rebuild(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
@@ -151,6 +155,7 @@ def run_rebuild(
             require_no_installation(machine.directory, machine.given)  # another rebuild may have finished meanwhile
         if journal is None or journal.plan != plan:
             journal = _RebuildJournal(plan)
+        journal.with_sessions = machine.with_sessions
 
         # Save the journal before any data exists. Without it, a rerun would refuse the directory as an installation.
         journal.save(machine.directory)
