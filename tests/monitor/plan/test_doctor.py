@@ -70,6 +70,11 @@ UNHEALTHY = {
         DoctorVerdict.LIMIT,
         "provider's snap",
     ),
+    "a restricted Redis user": (
+        check_redis("redis", RedisFacts("Redis 7.1.0", may_replicate=False)),
+        DoctorVerdict.LIMIT,
+        "docs/guides/access.md",
+    ),
     "per-field expiry": (
         check_redis("redis", RedisFacts("Valkey 9.1.2", ending_fields=3)),
         DoctorVerdict.LIMIT,
