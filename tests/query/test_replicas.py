@@ -19,11 +19,11 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.query.api import query
-from tiering.query.replicas import last_record_end, open_replica
+from tiering.query.replicas import open_replica
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, fetch
-from tiering.stores.postgres.standby import find_replicas
+from tiering.stores.postgres.standby import find_replicas, last_record_end
 
 EVERYTHING = "SELECT * FROM market_bars ORDER BY ALL"
 

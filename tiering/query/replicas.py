@@ -17,12 +17,10 @@ from tiering import errors
 from tiering.model.backup import lsn_number
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import find_replicas, replayed_lsn
+from tiering.stores.postgres.standby import find_replicas, last_record_end, replayed_lsn
 
 WAIT_SECONDS_MAX = 0.5
 PAUSE_SECONDS = 0.01
-PAGE_BYTES = 8192
-HEADER_BYTES = (24, 40)
 
 
 @contextmanager
@@ -35,15 +33,6 @@ def open_replica(stores: Stores) -> Iterator[Stores | None]:
     with closing(random.choice(replicas)) as replica:  # noqa: S311 - not a secret
         is_current = _has_replayed(replica, last_record_end(lsn_number(target_lsn)))
         yield replace(stores, hot=replica, is_one_database=False) if is_current else None
-
-
-def last_record_end(position: int) -> int:
-    """Return the LSN at which the last WAL record ends, given the next one's start. A page header can lie between.
-
-    Page headers have 24 bytes, or 40 at the start of a segment. Source: PostgreSQL's xlog_internal.h.
-    """
-    page_offset = position % PAGE_BYTES
-    return position - page_offset if page_offset in HEADER_BYTES else position
 
 
 def _has_replayed(replica: Postgres, target_lsn: int) -> bool:
