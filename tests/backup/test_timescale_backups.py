@@ -36,3 +36,17 @@ def test_a_repair_writes_compressed_rows_back(site):
     site.compress()
     site.ok("repair", "visits", "--to", backed_up_at, "--replace", "--yes")
     site.assert_equals_twin()
+
+
+@pytest.mark.parametrize("statement", [
+    "CREATE TABLE zero AS SELECT '-0'::float8",
+    "SELECT _timescaledb_functions.freeze_chunk(public.show_chunks('visits'))",
+], ids=["negative zero", "frozen chunk"])  # fmt: skip
+def test_a_logical_backup_needs_no_superuser(site, statement):
+    site.own(statement)
+    site.sql("CREATE ROLE member LOGIN IN ROLE tiering")
+    url = site.setting("hot_pg_url")
+    env_file = site.directory / ".env"
+    env_file.write_text(env_file.read_text().replace(url, url.replace("//tiering@", "//member@")))
+    assert site.sql("SHOW is_superuser") == [("off",)]
+    assert site.ok("backup", "postgresql", "--json").json["backups"][0]["state"] == "PROVEN"

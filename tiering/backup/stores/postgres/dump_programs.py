@@ -20,7 +20,7 @@ from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.plan.dumps import DumpedDatabase
+from tiering.backup.plan.dumps import BATCH_PARENT_PREFIX, DumpedDatabase
 from tiering.backup.stores.postgres.dump_snapshot import LOCK_WAIT_SECONDS
 from tiering.backup.stores.postgres.facts import is_behind_pooler
 from tiering.backup.stores.postgres.programs import PgTools
@@ -36,6 +36,7 @@ _SERVER_ERROR = re.compile(r"^(?:psql:\S* )?[^\s:]+: +(?!00|01)([0-9A-Z]{5}): (.
 _DENIED = re.compile("permission denied|row-level security")
 _TRIAL_OPTIONS = ("--schema-only", "--lock-wait-timeout=5s", f"--file={os.devnull}", "--no-sync")
 _READ_LARGE_OBJECTS = "SELECT lo_get(min(oid), 0, 0) FROM pg_largeobject_metadata GROUP BY lomowner, lomacl::text"
+_FROZEN_COMPRESSED_CHUNKS = "SELECT FROM _timescaledb_catalog.chunk WHERE status & 5 = 5"
 _IS_WORKING = """SELECT FROM pg_stat_activity WHERE application_name = %s AND state = 'active'
                  AND coalesce(wait_event_type, '') NOT IN ('Lock', 'Client')"""
 
@@ -67,12 +68,12 @@ def open_dump(
     options.append(f"--snapshot={fetch_value(snapshot, 'SELECT pg_export_snapshot()')}")
     options += [f"--exclude-table={relation}" for relation in dumped.omitted]
     # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen, as warm chunks were up to 0.4.0.
-    # Only a superuser can turn that off.
+    # Only a superuser can turn that off. INSERT statements are the last resort, because they restore -0.0 as 0.
     startup_options = ""
     if dumped.has_timescale and fetch_value(snapshot, "SHOW is_superuser") == "on" and not is_behind_pooler(snapshot):
         startup_options = "-c timescaledb.restoring=on"
-    elif dumped.has_timescale:
-        options.append("--rows-per-insert=100")
+    elif dumped.has_timescale and fetch(snapshot, _FROZEN_COMPRESSED_CHUNKS):
+        options += ["--rows-per-insert=100", f"--exclude-table-data={BATCH_PARENT_PREFIX}*"]
     session = f"tiering backup {secrets.token_hex(4)}"
     login, environment = _login_options(url, session, startup_options)
     command = [tools.program("pg_dump"), *options, *extra_options, *login]
