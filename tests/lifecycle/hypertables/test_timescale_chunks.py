@@ -132,6 +132,39 @@ def test_a_damaged_copy_fails_the_verification_and_the_chunk_stays(bars):
     bars.assert_returns_equal()
 
 
+@pytest.mark.parametrize(("value", "route"), [("[1.0]", "rows"), ("[2.0]", "chunks")])
+def test_equal_values_keep_their_own_form(site, value, route):
+    site.create(symbols=2).both("ALTER TABLE bars ADD tags jsonb DEFAULT '[1]'")
+    site.both(f"INSERT INTO bars VALUES ('S1', '2026-01-03 12:00Z', 1, 1, 1, '{value}')")
+    site.ok("install")
+    ran = site.export()
+    assert ran.code == 0, ran.err
+    assert (site.routes()[-1], site.tiers()) == (route, ["cold"])
+    site.assert_returns_equal()
+    assert site.count(f"bars WHERE tags::text = '{value}'") == 1
+
+
+def test_the_extension_need_not_be_on_the_search_path(site):
+    site.create(symbols=2).sql("GRANT CREATE ON SCHEMA public TO PUBLIC")  # so that our sessions do not append it
+    site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET search_path = twin")
+    site.ok("init", "Shop.bars", "--after", "30d", "--out", "draft.yaml")
+    site.ok("install")
+    assert site.export().code == 0
+    assert site.routes() == ["chunks"]
+    site.ok("undo", UNIT, "--reason", "too early")
+    site.assert_returns_equal()
+
+
+def test_the_draft_names_a_referenced_table_of_the_default_schema(site):
+    reference = (
+        "CREATE TABLE public.venues (id int PRIMARY KEY); ALTER TABLE bars ADD venue int REFERENCES public.venues;"
+    )
+    site.create(symbols=2, hypertable=reference + HYPERTABLE)
+    site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET search_path = public")
+    site.ok("init", "Shop.bars", "--after", "30d", "--out", "draft.yaml")
+    assert "public.venues" in (site.directory / "draft.yaml").read_text()
+
+
 def test_batches_that_a_scan_misses_stop_the_move(site):
     site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET timescaledb.enable_columnarscan = off")
     site.create().ok("install")

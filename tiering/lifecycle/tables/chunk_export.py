@@ -169,6 +169,7 @@ def _copy_pieces(context: MoveContext, chunks: Sequence[Chunk]) -> Fingerprint:
     stores = context.stores
     dataset = context.dataset
     subject = str(context.unit)
+    copy = _copy_of(context)
     columns = context.stored_columns()
     with stores.hot.transaction("divide", subject) as connection:
         row_count = hypertable.count_compressed_rows(connection, chunks)
@@ -181,7 +182,9 @@ def _copy_pieces(context: MoveContext, chunks: Sequence[Chunk]) -> Fingerprint:
         with stores.hot.transaction("copy chunks of", subject) as connection:
             execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             stores.ledger.require_lease(connection, context.record)
-            source, uncompressed_count = _copy_of(context).add_rows(connection, chunks, columns, condition)
+            source, uncompressed_count = copy.add_rows(connection, chunks, columns, condition)
+            if copy.has_altered_value(connection, source, columns, condition):
+                raise SourceChanged("seal", subject, "compression would merge equal values, such as 1.0 and 1")
             fingerprints.append(pghash.fingerprint(connection, source, compared_columns(dataset, columns), dataset.key))
         row_count += uncompressed_count
         progress.advance(fingerprints[-1].row_count)

@@ -20,6 +20,7 @@ from tiering.onboarding.plan.candidates import TieringCandidate
 from tiering.onboarding.plan.time_columns import KEY_AXES, TimeColumn, epoch_format, key_format
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, map_errors
+from tiering.stores.postgres.hypertables.chunks import read_extension_schema
 from tiering.stores.postgres.rows.catalog import TREE
 from tiering.stores.postgres.rows.children import columns_equal
 
@@ -46,7 +47,7 @@ _TABLES = r"""
 
 _HYPERTABLES = """
     SELECT hypertable_schema || '.' || hypertable_name, column_name, compression_enabled,
-           hypertable_size(format('%I.%I', hypertable_schema, hypertable_name)::regclass)
+           {}.hypertable_size(format('%I.%I', hypertable_schema, hypertable_name)::regclass)
     FROM timescaledb_information.dimensions JOIN timescaledb_information.hypertables
          USING (hypertable_schema, hypertable_name)
     WHERE dimension_number = 1"""
@@ -113,8 +114,10 @@ class DatabaseReflection:
         self._dimensions: dict[str, str] = {}
         self._time_columns: dict[str, list[TimeColumn]] = {}
         self._compressed: set[str] = set()
-        has_timescale = partitions.relation_exists(connection, "timescaledb_information.dimensions")
-        for name, column, is_compressed, size in fetch(connection, _HYPERTABLES) if has_timescale else ():
+        if not partitions.relation_exists(connection, "timescaledb_information.dimensions"):
+            return
+        statement = sql.SQL(_HYPERTABLES).format(read_extension_schema(connection))
+        for name, column, is_compressed, size in fetch(connection, statement):
             self._dimensions[name] = column
             if is_compressed and name in self.tables:
                 self._compressed.add(name)
@@ -311,6 +314,8 @@ def open_reflection(database: Postgres) -> Iterator[DatabaseReflection]:
             "postgresql+psycopg2://", creator=lambda: connection, poolclass=sqlalchemy.StaticPool
         )
         with engine.connect() as engine_connection:
+            # Otherwise SQLAlchemy reports a referenced table of the default schema in the referring table's schema.
+            engine.dialect.default_schema_name = None
             yield DatabaseReflection(database, connection, sqlalchemy.inspect(engine_connection))
 
 

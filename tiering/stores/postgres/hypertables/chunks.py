@@ -61,6 +61,12 @@ class Chunk:
     end: datetime
 
 
+def read_extension_schema(connection: Connection) -> sql.SQL:
+    """Return the quoted schema of TimescaleDB's public functions, which need not be on the search_path."""
+    statement = "SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = 'timescaledb'"
+    return sql.SQL(fetch_value(connection, statement))
+
+
 def list_chunks(connection: Connection, dataset: Dataset, table: str = "") -> list[Chunk]:
     """List the chunks of a dataset's table, or of a copy, oldest first. Empty unless its time column divides them."""
     table = table or dataset.table

@@ -13,7 +13,7 @@ from itertools import pairwise
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.model import Column, Dataset, Unit
+from tiering.model import Column, Dataset, Kind, Unit
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
 from tiering.stores.postgres.hypertables.chunks import (
@@ -21,6 +21,7 @@ from tiering.stores.postgres.hypertables.chunks import (
     count_compressed_rows,
     drop_chunk,
     list_batch_tables,
+    read_extension_schema,
     union_of,
 )
 from tiering.stores.postgres.hypertables.compressed_writes import skip_invalidation
@@ -37,10 +38,10 @@ _VERSION = sql.SQL("concat_ws(' ', tableoid, ctid, xmin) AS \"tiering version\""
 """Identifies one version of a row or batch, until its table is rewritten."""
 
 _CREATE_HYPERTABLE = """
-    SELECT create_hypertable(%s::regclass, column_name, create_default_indexes => false,
+    SELECT {}.create_hypertable({}::regclass, column_name, create_default_indexes => false,
                chunk_time_interval => coalesce(integer_interval, 1e6 * extract(epoch FROM time_interval))::bigint)
     FROM timescaledb_information.dimensions
-    WHERE (hypertable_schema, hypertable_name, dimension_number) = (%s, %s, 1)"""
+    WHERE (hypertable_schema, hypertable_name, dimension_number) = ({}, {}, 1)"""
 _SETTINGS = """
     SELECT (SELECT coalesce(string_agg(quote_ident(name), ', '), '') FROM unnest(segmentby) name),
            (SELECT string_agg(concat(quote_ident(name), CASE WHEN is_descending THEN ' DESC' END), ', ')
@@ -72,7 +73,8 @@ class CompressedCopy:
         self.discard(connection)
         execute_format(connection, 'CREATE TABLE {} ("tiering version" text)', self.versions_table)
         execute_format(connection, "CREATE TABLE {} (LIKE {})", self.table, partitions.sealed_parent(self.dataset.name))
-        execute(connection, _CREATE_HYPERTABLE, (regclass(self.table), *self.dataset.table.split(".", 1)))
+        names = map(sql.Literal, (regclass(self.table), *self.dataset.table.split(".", 1)))
+        execute_format(connection, _CREATE_HYPERTABLE, read_extension_schema(connection), *names)
         [(segment_by, order_by)] = fetch(connection, _SETTINGS, (regclass(list_batch_tables(chunks)[0]),))
         options = sql.SQL("timescaledb.enable_columnstore, timescaledb.segmentby = ") + sql.Literal(segment_by)
         if order_by:
@@ -105,6 +107,19 @@ class CompressedCopy:
             identifier(self.versions_table), _uncompressed_rows(chunks, present_names), where
         )
         return source, execute(connection, record)
+
+    def has_altered_value(
+        self, connection: Connection, source: sql.Composable, columns: Sequence[Column], where: sql.Composable
+    ) -> bool:
+        """Return whether compression has replaced a value of `add_rows` by an equal one, such as 1.0 by 1."""
+        names = [column.name for column in columns if column.kind is Kind.EXACT_TEXT]
+        if not names:
+            return False
+        hash_sum = sql.SQL('sum(hashtextextended(ROW({})::text COLLATE "C", 0))').format(
+            column_list([self.dataset.time_column, *names])
+        )
+        statement = sql.SQL("SELECT (SELECT {0} FROM {1}) <> (SELECT {0} FROM {2} WHERE {3})")
+        return bool(fetch_value(connection, statement.format(hash_sum, source, identifier(self.table), where)))
 
     def read_stamp(self, connection: Connection, chunks: Sequence[Chunk]) -> str:
         """Return a text that changes with any batch, any of the tables' files, and the hypertable's definition."""

@@ -28,6 +28,7 @@ from tiering.stores.postgres.connection import (
     identifier,
     map_errors,
 )
+from tiering.stores.postgres.hypertables.chunks import read_extension_schema
 from tiering.stores.postgres.partitions import regclass, relation_exists
 
 log = logging.getLogger(__name__)
@@ -131,8 +132,7 @@ def _recompress_grown_chunks(database: Postgres, table: str, sizes_before: Mappi
     with closing(database.connect("compress")) as connection, map_errors("compress", table):
         connection.autocommit = True
         execute(connection, "SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
-        schema_query = "SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = 'timescaledb'"
-        schema = sql.SQL(fetch_value(connection, schema_query))
+        schema = read_extension_schema(connection)
         for chunk, size_bytes in fetch(connection, _HEAP_SIZES, (table,)):
             if size_bytes - sizes_before.get(chunk, size_bytes) <= SMALL_HEAP_BYTES:
                 continue
