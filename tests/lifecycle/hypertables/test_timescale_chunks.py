@@ -134,6 +134,7 @@ def test_a_damaged_copy_fails_the_verification_and_the_chunk_stays(bars):
 
 @pytest.mark.parametrize(("value", "route"), [("[1.0]", "rows"), ("[2.0]", "chunks")])
 def test_equal_values_keep_their_own_form(site, value, route):
+    site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET tiering.piece_bytes = '64kB'")
     site.create(symbols=2).both("ALTER TABLE bars ADD tags jsonb DEFAULT '[1]'")
     site.both(f"INSERT INTO bars VALUES ('S1', '2026-01-03 12:00Z', 1, 1, 1, '{value}')")
     site.ok("install")

@@ -135,7 +135,7 @@ def estimate_compressed_rows(connection: Connection, chunk: Chunk) -> int:
     size_bytes = fetch_value(connection, "SELECT pg_relation_size(to_regclass(%s))", (regclass(chunk.batch_table),))
     if not size_bytes:
         return 0
-    fraction = min(1.0, _SAMPLE_BYTES / size_bytes)
+    fraction = min(1.0, _SAMPLE_BYTES / int(size_bytes))
     statement = sql.SQL("SELECT sum(_ts_meta_count) FROM {} TABLESAMPLE SYSTEM ({}) REPEATABLE (0)").format(
         identifier(chunk.batch_table), sql.Literal(100 * fraction)
     )
