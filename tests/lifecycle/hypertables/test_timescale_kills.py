@@ -1,4 +1,4 @@
-"""A chunk's move is killed before each of its changes, and one that release 0.6.0 has begun is completed."""
+"""A chunk's move is killed before random ones of its changes, and one that release 0.6.0 has begun is completed."""
 
 import os
 import random
@@ -26,6 +26,8 @@ def test_kills_lose_double_and_change_nothing(native_timescale, fresh_settings, 
     dice = random.Random(choose_seed())
     bars = Bars.configured(fresh_settings, tmp_path).create(symbols=5, minutes=300)
     bars.sql(f"ALTER DATABASE {bars.sql('SELECT current_database()')[0][0]} SET tiering.piece_bytes = '100kB'")
+    with (tmp_path / ".env").open("a") as settings:  # the killed command runs in another directory
+        settings.write(f"TIERING_POLICIES={tmp_path}/deployments/policies.yaml\n")
     bars.ok("install")
     with closing(MongoClient(bars.setting("hot_mongo_url"))) as mongo:
         world = SimpleNamespace(site=bars, directory=tmp_path, mongo=lambda _: mongo.get_default_database())
