@@ -99,7 +99,8 @@ def start_cluster(until_end, home, name, etcd, follows=None):
         },
     }
     (home / f"{name}.yaml").write_text(yaml.safe_dump(configuration))
-    run_server(until_end, home, sys.executable, "-m", "patroni", home / f"{name}.yaml")
+    # Starting in this directory lets `nobody` reach PostgreSQL's programs, also if they are in root's home.
+    run_server(until_end, home, sys.executable, "-m", "patroni", home / f"{name}.yaml", directory=find_postgres_bin())
     database = Postgres(SecretStr(f"postgresql://tiering:{PASSWORD}@127.0.0.1:{port}/postgres"), name)
     cluster = Cluster(port, api_port, until_end.enter_context(closing(database)))
     wait_until(lambda: cluster.reports("standby-leader" if follows else "primary"), f"{name} is up")

@@ -12,8 +12,10 @@ from tiering.embedded.processes import ServerCommand, bare_environment, spawn, s
 ETCD = shutil.which("etcd")
 
 
-def run_server(until_end, home, *words, ended_by=signal.SIGTERM):
-    command = ServerCommand(Path(words[0]).name, words, home / "log", bare_environment(home), home, unprivileged=True)
+def run_server(until_end, home, *words, ended_by=signal.SIGTERM, directory=None):
+    command = ServerCommand(
+        Path(words[0]).name, words, home / "log", bare_environment(home), directory or home, unprivileged=True
+    )
     until_end.callback(stop_process, spawn(command), ended_by, 60)
 
 
