@@ -156,7 +156,9 @@ class MoveContext:
         """Detach a unit from the warm table and trash it, in the commit's transaction. `kind` ends the trash name."""
         name = partitions.trash_table(self.unit, self.record.move_id, kind)
         location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
-        self.record_trash(connection, "warm", location, partitions.size_bytes(connection, location))
+        # A compressed chunk of TimescaleDB goes to the trash uncompressed.
+        size_bytes = partitions.size_bytes(connection, location) if unit.is_compressed else unit.size_bytes
+        self.record_trash(connection, "warm", location, size_bytes)
 
 
 def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Column, ...]:

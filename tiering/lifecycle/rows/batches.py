@@ -23,7 +23,6 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, map_errors
 from tiering.stores.postgres.hypertables.compressed_writes import lift_decompression_limit, skip_invalidation
 from tiering.stores.postgres.liveness import limit_blocking
-from tiering.stores.postgres.owner_partitions import is_hypertable
 from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
@@ -51,7 +50,7 @@ class BatchConnection:
     Attributes:
         signature: the schema signature of the owner's tables, taken before `members` was read.
         has_links: whether foreign keys tie rows into groups (stores/postgres/rows/links.py).
-        is_leaving: whether rows leave the owner's table. Only those that return may invalidate its aggregates.
+        may_empty_chunks: whether rows leave a table that can be a hypertable. Its aggregates must not notice that.
         is_by_position: whether batches name their rows by `ctid`, which a BRIN index must not be preferred to.
         size: the number of rows for the next batch.
     """
@@ -63,8 +62,7 @@ class BatchConnection:
     has_links: bool
     pacer: WritePacer
     progress: Progress
-    is_hypertable: bool = False
-    is_leaving: bool = False
+    may_empty_chunks: bool = False
     is_by_position: bool = False
     size: int = ROWS_FIRST
     _latency: float = float("inf")
@@ -103,10 +101,9 @@ class BatchConnection:
                 raise errors.CommitConflict(
                     "move rows of", self.dataset.table, "it was altered meanwhile", "Run it again."
                 )
-            if self.is_hypertable:
+            if self.may_empty_chunks:
                 lift_decompression_limit(connection)
-                if self.is_leaving:
-                    skip_invalidation(connection)
+                skip_invalidation(connection)
             started_at = time.perf_counter()
             count = move(connection)
 
@@ -201,7 +198,6 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str, row_count:
                     follow_columns(stores, member, layout)
             members = tuple(read_members(connection, dataset, sealed_table, unknown_columns))
             has_links = bool(links.list_links(connection, dataset))
-            has_chunks = is_hypertable(connection, dataset.table)
         pacer = pacer_of(stores, stores.hot, dataset)
         progress = Progress("move rows of", dataset.table, row_count)
-        yield BatchConnection(connection, dataset, members, signature, has_links, pacer, progress, has_chunks)
+        yield BatchConnection(connection, dataset, members, signature, has_links, pacer, progress)

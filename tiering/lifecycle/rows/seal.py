@@ -125,7 +125,7 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
         # does not work with partitions or chunks, across which a `ctid` is not unique.
         is_by_time = not is_heap or catalog.has_index(connection, root.table, [dataset.time_column])
         is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
-    batches.is_leaving = True
+    batches.may_empty_chunks = not is_heap
     batches.is_by_position = not is_by_time
     is_large = context.record.row_count > UNINDEXED_ROWS_MAX
 

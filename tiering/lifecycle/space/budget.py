@@ -127,7 +127,7 @@ def _estimate_plan(stores: Stores, plan: Plan) -> tuple[dict[Move, SpaceCost], s
     costs = {
         move: estimate_move(dataset, profile, sizes, move, *_count_moved_rows(stores, move)) for move in plan.moves
     }
-    chunk_copies = space.measure_chunk_copies(plan.moves, plan.now)
+    chunk_copies = space.measure_chunk_copies(plan.moves, profile, plan.now)
     costs |= {move: with_single_copy(costs[move], size_bytes) for move, size_bytes in chunk_copies.items()}
     budget = stores.policies.budget
     if not budget.disk_bytes or not any(cost.extra_bytes for cost in costs.values()):

@@ -46,7 +46,7 @@ def estimate_costs(
     for move in moves:
         counts = cold_counts.get(move.unit.begin, 0), warm_counts.get(move.unit.begin, 0)
         costs[move] = estimate_move(dataset, profile, sizes, move, *counts)
-    for move, size_bytes in space.measure_chunk_copies(moves, now).items():
+    for move, size_bytes in space.measure_chunk_copies(moves, profile, now).items():
         costs[move] = with_single_copy(costs[move], size_bytes)
     return costs
 

@@ -61,7 +61,7 @@ class DatasetSpace:
         """Count and measure the hot rows that a move takes; None if its plan does not rest on statistics."""
         return None
 
-    def measure_chunk_copies(self, moves: Sequence[Move], now: datetime) -> dict[Move, int]:
+    def measure_chunk_copies(self, moves: Sequence[Move], profile: CopyProfile, now: datetime) -> dict[Move, int]:
         """Return the moves that only copy compressed chunks to the trash, each with the size of its copy."""
         return {}
 
@@ -167,9 +167,9 @@ class _TableSpace(DatasetSpace):
             return count, sizes
         return count, replace(sizes, table_bytes=table_bytes, key_bytes=key_bytes)
 
-    def measure_chunk_copies(self, moves: Sequence[Move], now: datetime) -> dict[Move, int]:
+    def measure_chunk_copies(self, moves: Sequence[Move], profile: CopyProfile, now: datetime) -> dict[Move, int]:
         leaving = {move.unit: move for move in moves if move.transition is Transition.HOT_TO_WARM}
-        chunk_sizes = find_whole_chunks(self.stores, self.dataset, list(leaving), now)
+        chunk_sizes = find_whole_chunks(self.stores, self.dataset, list(leaving), now) if profile.decompresses else {}
         sizes = {leaving[unit]: size_bytes for unit, size_bytes in chunk_sizes.items()}
         exports = [move for move in moves if move.transition is Transition.WARM_TO_COLD]
         if exports and self.dataset.policy.compression:
