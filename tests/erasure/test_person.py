@@ -180,7 +180,7 @@ def test_short_name_does_not_match_longer_names(people: PersonalDatasets) -> Non
 
 @pytest.mark.slow
 def test_only_one_erasure_at_a_time(people: PersonalDatasets) -> None:
-    with people.stores.warm.lock_operation("erase", "a person", ""), pytest.raises(errors.LeaseHeld):
+    with people.stores.warm.hold_session_lock("tiering.erase", "erase", "a person"), pytest.raises(errors.LeaseHeld):
         erase_person(people.stores, WHO, "request 25", "test", NOW)
 
 

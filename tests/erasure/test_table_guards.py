@@ -16,11 +16,12 @@ from tiering.erasure.api import erase_people, erase_person, reapply_erasures
 from tiering.erasure.certificate import open_erasure
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.erasure.samples import erase_restored_samples
+from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.integrity.marks import declare_divergence
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.hot_survey import read_grid
-from tiering.lifecycle.undo.undo_requests import block_erasures, undo_moves
+from tiering.lifecycle.undo.undo_requests import undo_moves
 from tiering.model import State, Transition
 from tiering.stores.ledger.validations import SAMPLES
 from tiering.stores.postgres import partitions
@@ -161,7 +162,7 @@ def test_nobody_is_erased_while_the_stores_diverge(notes):
 
 
 def test_nobody_is_erased_while_rows_return(notes):
-    with block_erasures(notes.stores, notes.dataset), pytest.raises(errors.LeaseHeld):
+    with begin_operation(notes.stores, Operation.UNDO_MOVE, "test", [notes.dataset]), pytest.raises(errors.LeaseHeld):
         erase_person(notes.stores, DataSubject("anna"), "a request", "test", TODAY)
 
 

@@ -13,9 +13,9 @@ from flows.adopt import adopt
 from tests.support.setups.adoption import Adoption, assert_migrated, open_adoption
 from tests.support.setups.flow_runs import artifact, environment, failed_tasks
 from tests.support.setups.platform_database import LATE
+from tiering.lifecycle import Operation, begin_operation
 from tiering.settings import Settings
 from tiering.tradingagents.adoption.plan.routes import is_volatile
-from tiering.tradingagents.originals.lock import lock_originals
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ def test_survey_copy_follow_and_verify(adoption: Adoption) -> None:
     assert message("follow") == "Completed: round 2: index_bars 1; 0 documents behind; 1 original saved"
     assert sum(row["written"] for row in artifact("adopt-follow-datasets")) == 1
     assert message("verify") == f"Completed: 0 rows written, {total + lasting + 2:,} compared"
-    with lock_originals(adoption.stores):
+    with begin_operation(adoption.stores, Operation.ADOPT):
         assert message("follow").startswith("Skipped: another copy")
 
 

@@ -122,7 +122,7 @@ def test_another_database_may_not_reconcile_or_recover_the_lake(bars, fresh_sett
 
 
 def test_a_second_reconciliation_is_refused(bars):
-    with bars.stores.warm.lock_operation("reconcile", "the stores", ""), pytest.raises(errors.LeaseHeld):
+    with bars.stores.warm.hold_session_lock("tiering.reconcile", "reconcile", ""), pytest.raises(errors.LeaseHeld):
         reconcile(bars)
 
 

@@ -117,13 +117,13 @@ def test_the_rows_of_a_held_unit_are_not_replaced(notes, compare):
 def test_another_repair_a_restore_and_an_unfinished_erasure_each_stop_it(notes, compare):
     repair = compare(DUE)
 
-    with notes.stores.warm.lock_operation("repair", "rows", ""), pytest.raises(errors.LeaseHeld):
-        repair.apply(TODAY, "test")
-    declare_divergence(notes.stores, "a restore")
-    with pytest.raises(errors.NotReconciled):
+    with notes.stores.warm.hold_session_lock("tiering.repair", "repair", "rows"), pytest.raises(errors.LeaseHeld):
         repair.apply(TODAY, "test")
     open_erasure(notes.stores, request_for("anna"))
     with pytest.raises(errors.HeldError):
+        repair.apply(TODAY, "test")
+    declare_divergence(notes.stores, "a restore")
+    with pytest.raises(errors.NotReconciled):
         repair.apply(TODAY, "test")
 
     assert notes.sql("TABLE hot.visits_late") == []

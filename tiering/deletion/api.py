@@ -20,11 +20,9 @@ from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
 from tiering.hooks.loader import load_platform
+from tiering.lifecycle import Operation, begin_operation, invalidate_cache, kind_of, read_holds
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import invalidate_cache, kind_of, read_holds
-from tiering.lifecycle.compliance import require_current_holds
 from tiering.lifecycle.definitions import require_definition
-from tiering.lifecycle.integrity import advance_marks, stores_of
 from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.plan import has_deleted_rows
 from tiering.lifecycle.schema import record_layout
@@ -164,30 +162,25 @@ def delete(
         CommitConflict, LeaseHeld: rows kept changing, or another run kept a unit. Other units may be done.
     """
     dataset = selection.dataset
-    needs = stores_of(stores, selection.dataset)
-    require_current_holds(stores, "delete", actor, needs)
-    require_unprotected(stores, selection, now)
-    require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
-    for member in dataset.family:
-        lifecycle.finish_interrupted_moves(stores, member, now, actor)
-    if not selection.keys:
-        if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
-            invalidate_cache(stores)  # an earlier delete may have been killed just before it did
-        return selection.summary()
-    read_layout = cache(partial(record_layout, stores, actor=actor))
-    for member in dataset.family:
-        deletion_effects_of(member).prepare(stores, member, read_layout)
-    details = details or MoveDetails()
-    number = details.delete_number or draw_delete_number(stores)
-    request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout, details)
-    try:
+    with begin_operation(stores, Operation.DELETE, actor, [dataset]):
+        require_unprotected(stores, selection, now)
+        require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
+        for member in dataset.family:
+            lifecycle.finish_interrupted_moves(stores, member, now, actor)
+        if not selection.keys:
+            if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
+                invalidate_cache(stores)  # an earlier delete may have been killed just before it did
+            return selection.summary()
+        read_layout = cache(partial(record_layout, stores, actor=actor))
+        for member in dataset.family:
+            deletion_effects_of(member).prepare(stores, member, read_layout)
+        details = details or MoveDetails()
+        number = details.delete_number or draw_delete_number(stores)
+        request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout, details)
         counts = _delete_in_rounds(request, selection, progress)
         with stores.warm.transaction("delete from", dataset.name) as connection:
             summary = {"delete": request.number, "rows": counts.total(), "reason": reason}
             append_audit(connection, actor, "delete-done", dataset.name, None, summary)
-        advance_marks(stores, needs)
-    finally:
-        invalidate_cache(stores)
     result = selection.summary(counts)
     until = add_span(now, stores.policies.undo_window)
     return replace(result, number=request.number, undo_until=until) if result.row_count else result

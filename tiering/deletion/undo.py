@@ -19,15 +19,14 @@ from tiering.deletion.request import TrashedRows
 from tiering.deletion.unit import deletion_effects_of
 from tiering.lifecycle import (
     MoveContext,
+    Operation,
     UndoableMove,
-    block_erasures,
-    invalidate_cache,
+    begin_operation,
     prepare_units,
     read_holds,
     retry_while_moving,
 )
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.integrity import require_reconciled, stores_of
 from tiering.lifecycle.lake import require_readable
 from tiering.lifecycle.plan import has_deleted_rows
 from tiering.lifecycle.planning import require_dataset
@@ -160,13 +159,7 @@ def undo_deletes(
         NotReconciled: the stores diverge after a restore or failover.
         LeaseHeld, HeldError: an erasure is running, or is unfinished.
     """
-    needs = stores_of(stores, dataset)
-    require_reconciled(stores, "undo", needs)
     read_layout = cache(partial(record_layout, stores, actor=actor))
-    for member in require_dataset(stores, dataset.root.name).family:
-        lifecycle.finish_interrupted_moves(stores, member, now, actor)
-        deletion_effects_of(member).prepare(stores, member, read_layout)
-        require_not_replaced(stores, member, "undo")
 
     def undo_delete(entry: UndoableMove) -> UndoableMove:
         context = MoveContext(stores, dataset, stores.ledger.read_move(entry.move_id), now, actor, read_layout)
@@ -177,14 +170,14 @@ def undo_deletes(
         return replace(entry, row_count=count, late_count=0 if entry.tier is Tier.HOT else count)
 
     results = []
-    with block_erasures(stores, dataset) as require_lock:
-        try:
-            for entry in entries:
-                require_lock()
-                results.append(entry if entry.refusal else undo_delete(entry))
-                progress(entry.unit)
-        finally:
-            invalidate_cache(stores)
+    with begin_operation(stores, Operation.UNDO_DELETE, actor, [dataset]):
+        for member in require_dataset(stores, dataset.root.name).family:
+            lifecycle.finish_interrupted_moves(stores, member, now, actor)
+            deletion_effects_of(member).prepare(stores, member, read_layout)
+            require_not_replaced(stores, member, "undo")
+        for entry in entries:
+            results.append(entry if entry.refusal else undo_delete(entry))
+            progress(entry.unit)
     prepare_units(stores, dataset, now)
     return results
 

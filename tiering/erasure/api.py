@@ -7,7 +7,6 @@ contain a keyed hash, by which `reapply_erasures` recognizes the person's rows w
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import asdict, replace
 from datetime import datetime
 from itertools import chain
@@ -40,7 +39,8 @@ from tiering.erasure.verification import list_kept_copies as list_kept_copies
 from tiering.erasure.verification import verify_erasure as verify_erasure
 from tiering.erasure.verification import verify_erasures as verify_erasures
 from tiering.hooks.loader import load_platform
-from tiering.lifecycle.compliance import read_erased_objects, read_registry, require_current_holds, synchronize_records
+from tiering.lifecycle import Operation, begin_operation
+from tiering.lifecycle.compliance import read_erased_objects, read_registry, synchronize_records
 from tiering.lifecycle.lake import require_datasets_readable
 from tiering.lifecycle.plan import ErasedSubject, ErasureRegistry, ErasureRequest, hash_aliases, keyed_hash
 from tiering.lifecycle.schema import SubjectSurvey, survey_subjects
@@ -92,8 +92,7 @@ def erase_people(
             was changed, and the error says when to retry.
         LeaseHeld: a move or a round of `tiering adopt` did not finish in time, or another erasure is running. Retry.
     """
-    with _lock_erasures(stores):
-        require_current_holds(stores, "erase", actor)
+    with begin_operation(stores, Operation.ERASE, actor):
         require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
         locator = locate_people(stores, list(dict.fromkeys(people)), scan_rate)
         plans = plan_erasures(stores, locator)
@@ -201,7 +200,7 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
     registry = read_registry(stores, is_synchronized=not dry_run)
     if not registry.requests:
         return []
-    with _lock_erasures(stores):
+    with begin_operation(stores, Operation.REAPPLY_ERASURES, actor):
         # A restore may have brought traces back to pieces that an interrupted search recorded as clean.
         if not dry_run:
             erasure_ledger.forget_scanned_pieces(stores.warm)
@@ -248,14 +247,9 @@ def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
         NotReconciled: after a failover, this region must be erased from first.
         LeaseHeld: an erasure is running.
     """
-    with _lock_erasures(stores):
-        require_current_holds(stores, "finish erasures", actor)
+    with begin_operation(stores, Operation.FINISH_ERASURES, actor):
         synchronize_records(stores)
         return _finish_erasures(stores, now, actor, None)
-
-
-def _lock_erasures(stores: Stores) -> AbstractContextManager[object]:
-    return stores.warm.lock_operation("erase", "a person", "Try again when the other erasure has finished.")
 
 
 def _group_by_run(recognized: search.Recognized) -> list[dict[DataSubject, ErasureRequest]]:

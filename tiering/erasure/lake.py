@@ -25,7 +25,15 @@ from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores.lake import SubjectMatcher
 from tiering.lifecycle import kind_of
 from tiering.lifecycle.compliance import add_compliance_records
-from tiering.lifecycle.lake import FileRewrite, lake_key, open_lake_file, swap_cold, verify_new_file, write_lake_file
+from tiering.lifecycle.lake import (
+    FileRewrite,
+    follow_lake,
+    lake_key,
+    open_lake_file,
+    swap_cold,
+    verify_new_file,
+    write_lake_file,
+)
 from tiering.lifecycle.plan import ErasedObjects
 from tiering.model import Dataset, Tier
 from tiering.model.subjects import SubjectColumn
@@ -372,6 +380,7 @@ def _expire_snapshots(stores: Stores, dataset: Dataset) -> set[str]:
     # Manifests retain the column bounds of removed files. An empty commit leaves them unreferenced.
     stores.lake.publish(stores.lake.stage(dataset.name))
     stores.lake.expire_snapshots(dataset.name, older_than=FAR_FUTURE)
+    follow_lake(stores, [dataset.name])  # before the files go that a registered catalog still points to
     return set(stores.lake.snapshot_files(dataset.name))
 
 

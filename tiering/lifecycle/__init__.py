@@ -3,6 +3,7 @@
 The driver of a move is at the top. Read api.py, then steps.py, kinds.py, effects.py and one transition, such as
 tables/warm_to_cold.py. The folders hold the rest by subject:
 
+- how every operation that changes rows begins and ends: operations/
 - the order of a run, for the flows and `tiering run`: runs/
 - what is due: plan/ (pure) and planning/
 - the transitions: tables/, rows/, documents/, lake/ and retention/, with their checkpoints/

@@ -29,6 +29,8 @@ from .move_context import compared_columns as compared_columns
 from .move_context import fingerprint_relation as fingerprint_relation
 from .move_context import require_equal_fingerprints as require_equal_fingerprints
 from .move_context import require_no_hold as require_no_hold
+from .operations.declarations import Operation as Operation
+from .operations.entry import begin_operation as begin_operation
 from .pacer import WritePacer as WritePacer
 from .pacer import pacer_of as pacer_of
 from .resolve import Combination as Combination
@@ -67,7 +69,6 @@ from .stores.untier_journal import forget_journal as forget_journal
 from .sweep import SweepResult as SweepResult
 from .sweep import run_sweep as run_sweep
 from .undo.undo_requests import UndoableMove as UndoableMove
-from .undo.undo_requests import block_erasures as block_erasures
 from .undo.undo_requests import cancel_expiries as cancel_expiries
 from .undo.undo_requests import list_undoable as list_undoable
 from .undo.undo_requests import nothing_to_undo_error as nothing_to_undo_error

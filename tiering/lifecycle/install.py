@@ -43,6 +43,7 @@ from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.model.kinds import select_by_kind
 from tiering.model.text import plural
 from tiering.policy.spans import overlaps_any, unit_bounds
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.columns import (
     WantedColumn,
@@ -100,7 +101,7 @@ def install_schemas(stores: Stores, *, repair: bool = False, allowed_publication
         stores.ownership.require("install")
     if not stores.is_one_database:
         with stores.hot.transaction("install", stores.hot.name) as connection:
-            take_advisory_lock(connection, "tiering.install")
+            take_advisory_lock(connection, Lock.INSTALL)
             execute(connection, tiering.sql.read("schemas"))
     marks.detect_used_lake(stores)
 
@@ -117,7 +118,7 @@ def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) 
         with database.transaction("install", database.name) as connection:
             if fetch(connection, _IS_INSTALLED):
                 continue
-            take_advisory_lock(connection, "tiering.install")
+            take_advisory_lock(connection, Lock.INSTALL)
             publications = footprint.publications_of_our_tables(connection)
             # A concurrent installation may have created these names while this one waited for the lock.
             reserved_names = [] if fetch(connection, _IS_INSTALLED) else find_reserved_names(connection)
@@ -259,7 +260,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
             close_views(connection, dataset)
 
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        take_advisory_lock(connection, "tiering.install")
+        take_advisory_lock(connection, Lock.INSTALL)
         _require_no_migration(connection, dataset)
         if layout.is_dropped:
             hot_companions = create_companions(connection, dataset, layout.stored)
@@ -272,7 +273,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
 
     stage_tables = _list_stage_tables(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        take_advisory_lock(connection, "tiering.install")
+        take_advisory_lock(connection, Lock.INSTALL)
         _require_no_migration(connection, dataset)
         is_new = not partitions.relation_exists(connection, partitions.warm_parent(dataset.name))
         stores.warm_tables.install(connection, dataset, layout.stored)

@@ -14,6 +14,7 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.live_view import suspend_view
 from tiering.model import Dataset
 from tiering.model.columns import without_schema
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.columns import known_columns, put_columns, tagged_columns
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, partitions
@@ -30,7 +31,7 @@ def begin_migration(stores: Stores) -> list[str]:
         known = {dataset.name: known_columns(ledger, dataset.name)[1] for dataset in datasets}
     for database in install.list_databases(stores):
         with database.transaction("begin a migration of", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            take_advisory_lock(connection, "tiering.install")
+            take_advisory_lock(connection, Lock.INSTALL)
             tables = enum_columns.list_detached_tables(connection)
             for table in tables:
                 if enum_columns.list_enum_columns(connection, table):
@@ -65,7 +66,7 @@ def end_migration(stores: Stores) -> list[str]:
         _record_as_text(stores, dataset, unfit_enums)
     for database in install.list_databases(stores):
         with database.transaction("end the migration of", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            take_advisory_lock(connection, "tiering.install")
+            take_advisory_lock(connection, Lock.INSTALL)
             enum_columns.change_back(connection, unfit_enums)
     for dataset in datasets:
         install.install_dataset(stores, dataset)
@@ -77,7 +78,7 @@ def end_migration(stores: Stores) -> list[str]:
 def _record_as_text(stores: Stores, dataset: Dataset, enums: set[str]) -> None:
     """Record that the columns of some enums stay text, as they always were in the lake."""
     with stores.warm.transaction("record columns of", dataset.name) as ledger:
-        take_advisory_lock(ledger, f"tiering.columns.{dataset.name}")
+        take_advisory_lock(ledger, Lock.COLUMNS.format(dataset.name))
         source, columns = known_columns(ledger, dataset.name)
         for column in columns:
             enum = column.pg_type.removesuffix("[]")

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import cache
 from itertools import islice
 
 from tiering import errors
@@ -19,6 +20,8 @@ from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair, d
 from tiering.lifecycle.documents.locations import hot_collection
 from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.model import Dataset, State
 from tiering.model.conflicts import CONFLICTS_COMMAND
@@ -36,7 +39,7 @@ from tiering.stores.opening import Stores
 CHECK_INTERVAL = timedelta(hours=20)
 """Scheduled runs check a collection without conflicts about once a day, because that reads all its hot `_id`s."""
 
-OPERATION = "resolve conflicts of"
+OPERATION = Operation.RESOLVE.verb
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +107,7 @@ def resolve_conflicts(
         BadArgument: the request does not fit the conflicts. Nothing was changed.
     """
     keys = _validate_request(stores, dataset, id_texts, combination)
-    marks.require_reconciled(stores, OPERATION, marks.stores_of(stores, dataset))
-    with stores.warm.lock_operation(f"{OPERATION} {dataset.name}", "in the ledger", "Wait until it has finished."):
+    with begin_operation(stores, Operation.RESOLVE, actor, [dataset]):
         finder = ConflictFinder(stores, dataset)
         resolved_count = 0
         for pair in finder.find_pairs(keys):
@@ -129,11 +131,18 @@ def check_collection(
     finder = ConflictFinder(stores, dataset)
     open_keys = set()
     unused_digests = set(finder.resolutions)
-    for pair in finder.find_all_pairs():
-        unused_digests -= pair.digests
-        if not finder.is_open(pair):
-            continue
-        if not (must_combine(pair) and _resolve_pair(stores, dataset, pair, Combination(), actor)):
+    with ExitStack() as operations:
+        begin_once = cache(
+            lambda: operations.enter_context(begin_operation(stores, Operation.RESOLVE, actor, [dataset]))
+        )
+        for pair in finder.find_all_pairs():
+            unused_digests -= pair.digests
+            if not finder.is_open(pair):
+                continue
+            if must_combine(pair):
+                begin_once()
+                if _resolve_pair(stores, dataset, pair, Combination(), actor):
+                    continue
             open_keys.add(pair.key)
     with stores.warm.transaction("count conflicts of", dataset.name) as connection:
         ledger.put_conflict_count(connection, dataset.name, len(open_keys))

@@ -22,7 +22,6 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_class_is_refused, cancel_outdated_move
 from tiering.lifecycle.checkpoints import CheckpointReport
-from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.effects import (
     CheckedTransitionEffects,
@@ -33,6 +32,8 @@ from tiering.lifecycle.effects import (
 from tiering.lifecycle.integrity import marks, validation_results
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.retries import retry_conflicts
@@ -139,7 +140,8 @@ def run_step(
     # Once per step is enough: a column added after this read has no values in any sealed unit.
     layout = functools.cache(lambda dataset: columns.record_layout(stores, dataset, owner))
     check_definition = functools.cache(lambda dataset: require_definition(stores, dataset))
-    check_holds = functools.cache(lambda: require_current_holds(stores, "expire", owner))
+    operations = contextlib.ExitStack()
+    begin_expiry = functools.cache(lambda: operations.enter_context(begin_operation(stores, Operation.EXPIRE, owner)))
     results: dict[int, StepResult] = {}
     leased: dict[int, errors.LeaseHeld] = {}
     failed: dict[int, Exception] = {}
@@ -151,7 +153,7 @@ def run_step(
 
     guard_before_effects = _RestoreGuard(stores, step)
     guard_after_commits = _RestoreGuard(stores, step)
-    with stores.ledger.leases(move_ids, owner) as leases:
+    with begin_operation(stores, Operation.MOVE), operations, stores.ledger.leases(move_ids, owner) as leases:
         # Every move of the group commits before any source is retired, so that they share their high-water marks.
         for move_id in move_ids:
             with _collect_error(move_id, leased, failed):
@@ -160,7 +162,7 @@ def run_step(
                 guarded_stores = kind.changed_stores(context) if step in kind.guarded_steps else frozenset()
                 will_commit = step is MoveStep.COMMIT and context.record.state is State.VERIFIED
                 if will_commit and context.record.transition is Transition.EXPIRE:
-                    check_holds()
+                    begin_expiry()
                 guard_before_effects.check_marks(guarded_stores, advances=will_commit and bool(guarded_stores))
                 results[move_id] = _run_move_step(context, step)
 

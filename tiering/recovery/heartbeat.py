@@ -14,7 +14,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -31,6 +31,7 @@ from tiering.process.service import Reporter, Service
 from tiering.recovery.baseline import update_baseline
 from tiering.recovery.notify import Notice, send_notification
 from tiering.settings import load_settings
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
@@ -279,9 +280,14 @@ class HeartbeatLock:
         if self._is_held():
             return
         self._held.close()
-        hint = "`make up` runs one, and `make status` shows its process. Stop it first to start a new chain."
-        with suppress(errors.StoreUnavailable):
-            self._is_held = self._held.enter_context(self._database.lock_operation("heartbeat", "the stores", hint))
+        lock = self._database.hold_session_lock(Lock.HEARTBEAT, "heartbeat", "the stores")
+        try:
+            self._is_held = self._held.enter_context(lock)
+        except errors.LeaseHeld as exc:
+            hint = "`make up` runs one, and `make status` shows its process. Stop it first to start a new chain."
+            raise errors.LeaseHeld(exc.operation, exc.subject, "another process is already doing this", hint) from exc
+        except errors.StoreUnavailable:
+            pass
 
 
 class HeartbeatService(Service):

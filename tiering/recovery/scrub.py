@@ -11,14 +11,13 @@ from functools import partial
 
 from tiering import errors
 from tiering.backup import ObjectRepair
+from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.integrity import (
     check_object,
     compare_listing,
     record_check,
-    require_reconciled,
-    warn_if_diverged,
 )
-from tiering.lifecycle.plan import LAKE, FsckFinding, nearest_class
+from tiering.lifecycle.plan import FsckFinding, nearest_class
 from tiering.lifecycle.planning import require_dataset
 from tiering.model.scrub import BUDGET_GIB, DamagedObject, ScrubReport
 from tiering.recovery.plan.scrub import ARCHIVE_CLASSES, count_within_budget
@@ -59,37 +58,33 @@ def run_scrub(
     if not budget_gib > 0:
         raise errors.BadArgument("scrub", "the lake", f"a budget of {budget_gib} GiB is not positive")
     family = require_dataset(stores, dataset).family if dataset else ()
-    if dry_run:
-        warn_if_diverged(stores)
-    else:
-        require_reconciled(stores, "scrub", needs=[LAKE])
+    with begin_operation(stores, Operation.SCRUB, actor, dry_run=dry_run):
+        objects = [live for live in _live_objects(stores) if location in (None, live.location)]
+        if family:
+            names = {member.name for member in family}
+            objects = [live for live in objects if live.dataset in names]
+        if location and not objects:
+            raise errors.BadArgument("scrub", location, "no cold unit or compacted file has this location")
+        prefixes = [stores.key(location)] if location else sorted({f"lake/{live.dataset}/" for live in objects})
+        listing = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
 
-    objects = [live for live in _live_objects(stores) if location in (None, live.location)]
-    if family:
-        names = {member.name for member in family}
-        objects = [live for live in objects if live.dataset in names]
-    if location and not objects:
-        raise errors.BadArgument("scrub", location, "no cold unit or compacted file has this location")
-    prefixes = [stores.key(location)] if location else sorted({f"lake/{live.dataset}/" for live in objects})
-    listing = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
+        # Suspects are checked regardless of the budget. Other objects in an archive storage class are not read.
+        suspects = []
+        queue = []
+        for live in objects:
+            if location or live.problem or compare_listing(live, listing.get(live.location)):
+                suspects.append(live)
+            elif nearest_class(listing[live.location].storage_class) not in ARCHIVE_CLASSES:
+                queue.append(live)
+        archived_count = len(objects) - len(suspects) - len(queue)
+        to_check = suspects + queue[: count_within_budget([live.size_bytes for live in queue], budget_gib * (1 << 30))]
 
-    # Suspects are checked regardless of the budget. Other objects in an archive storage class are not read.
-    suspects = []
-    queue = []
-    for live in objects:
-        if location or live.problem or compare_listing(live, listing.get(live.location)):
-            suspects.append(live)
-        elif nearest_class(listing[live.location].storage_class) not in ARCHIVE_CLASSES:
-            queue.append(live)
-    archived_count = len(objects) - len(suspects) - len(queue)
-    to_check = suspects + queue[: count_within_budget([live.size_bytes for live in queue], budget_gib * (1 << 30))]
-
-    damaged = _repair_objects(
-        stores, actor, _check_objects(stores, to_check, progress, dry_run=dry_run), dry_run=dry_run
-    )
-    if not dry_run:
-        with stores.warm.transaction("prune", "the checks of lake objects") as connection:
-            prune_checks(connection)
+        damaged = _repair_objects(
+            stores, actor, _check_objects(stores, to_check, progress, dry_run=dry_run), dry_run=dry_run
+        )
+        if not dry_run:
+            with stores.warm.transaction("prune", "the checks of lake objects") as connection:
+                prune_checks(connection)
     read_sizes = [live.size_bytes for live in to_check if not compare_listing(live, listing.get(live.location))]
     return ScrubReport(dry_run, len(objects), len(read_sizes), sum(read_sizes), archived_count, damaged)
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
 from tiering import errors
 from tiering.deletion import read_tenant_due_test
-from tiering.lifecycle import block_erasures, invalidate_cache
+from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.integrity import require_reconciled
@@ -80,10 +80,7 @@ class Repair:
             StoreUnavailable: a lock was lost.
         """
         comparison = self._comparison
-        stores = comparison.stores
-        with ExitStack() as held:
-            comparison.require_locks = held.enter_context(_lock_repair(stores, comparison.personal_datasets))
-            require_reconciled(stores, "repair")
+        with begin_operation(comparison.stores, Operation.REPAIR, actor, comparison.datasets):
             # An approval can take hours. The registry is read under the lock, so no erasure falls in between.
             _exclude_rows(comparison, now)
             comparison.recheck_moved()
@@ -94,7 +91,6 @@ class Repair:
             if comparison.request.into:
                 comparison.write_copy()
             else:
-                held.callback(invalidate_cache, stores)
                 self._write_back(now, actor)
                 comparison.verify()
             return self._audit("repair-done", actor)
@@ -123,25 +119,6 @@ class Repair:
         with self._comparison.stores.warm.transaction("repair", request.name) as connection:
             append_audit(connection, actor, action, request.name, None, details)
         return report
-
-
-@contextmanager
-def _lock_repair(stores: Stores, personal_datasets: Sequence[Dataset]) -> Iterator[Callable[[], None]]:
-    """Keep out other repairs, and erasures. The yielded function raises StoreUnavailable if a lock was lost."""
-    with ExitStack() as held:
-        is_held = held.enter_context(stores.warm.lock_operation("repair", "rows", "Wait until it has finished."))
-        require_no_erasure = None
-        if personal_datasets:
-            require_no_erasure = held.enter_context(block_erasures(stores, personal_datasets[0], "repair"))
-
-        def require_locks() -> None:
-            if require_no_erasure:
-                require_no_erasure()
-            if not is_held():
-                cause = "its lock was lost with its connection"
-                raise errors.StoreUnavailable("repair", "rows", cause, "Repeat the repair.")
-
-        yield require_locks
 
 
 @contextmanager

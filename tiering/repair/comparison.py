@@ -32,7 +32,6 @@ class Comparison(ABC):
         side: the restored servers, with production's lake.
         obstacles: why nothing, or nothing more, may be written.
         unchecked: what the mistake may have reached, and the comparison does not cover.
-        require_locks: called before each write; raises if the repair has lost a lock.
     """
 
     stores: Stores
@@ -44,7 +43,6 @@ class Comparison(ABC):
     warnings: list[str] = field(default_factory=list)
     obstacles: list[str] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
-    require_locks: Callable[[], None] = field(default=lambda: None)
 
     @property
     @abstractmethod

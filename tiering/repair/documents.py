@@ -311,7 +311,6 @@ class DocumentComparison(Comparison):
         progress = Progress("repair", self.request.name, noun="document")
         for entries in self._selection.read(states):
             for batch in self.side.hot_documents.find_batches(self.request.name, list(entries)):
-                self.require_locks()
                 batch_entries = {key: entries[key] for key in document_keys(batch)}
                 yield batch_entries, batch
                 self._selection.save(batch_entries.values())

@@ -316,9 +316,7 @@ class TableComparison(Comparison):
             retry_while_moving(catalog.create_tables, self.stores.hot, self._named.shape.name, self._create_script)
             self._create_script = ""
         triggers = self._inspection.choose_triggers()
-        writer = TableWriter(
-            self.stores, self._graph, triggers, self.require_locks, self._require_own_keys, self._needs_untier
-        )
+        writer = TableWriter(self.stores, self._graph, triggers, self._require_own_keys, self._needs_untier)
         try:
             writer.write()
         except WrongOutcome as exc:
@@ -385,7 +383,6 @@ class TableComparison(Comparison):
             pacer.wait()
             with hot.transaction("fill", unfinished) as connection:
                 fill_copy(connection, unfinished, columns, rows)
-                self.require_locks()
             selection.set_states({row.number: RowState.WRITTEN for row in rows})
         with hot.transaction("create", self.request.into) as connection:
             execute_format(connection, "ALTER TABLE {} RENAME TO {}", unfinished, sql.Identifier(name))

@@ -41,7 +41,6 @@ class TableWriter:
     """Writes what the hot tier accepts. Methods that write count the rows that are no longer pending.
 
     Attributes:
-        require_locks: called before each commit.
         require_own_keys: called when somebody has inserted a missing row's key, before its children are written.
         needs_untier: whether the cause of a refusal may be a parent that has moved.
     """
@@ -49,7 +48,6 @@ class TableWriter:
     stores: Stores
     graph: TableGraph
     triggers: TriggerChoice
-    require_locks: Callable[[], None]
     require_own_keys: Callable[[], None]
     needs_untier: Callable[[str], bool]
     _recent_causes: list[str] = field(default_factory=list)
@@ -180,9 +178,7 @@ class TableWriter:
 
         def write() -> list[dict[int, RowState]]:
             with self.stores.hot.transaction("repair", write_plan.subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
-                states = write_rows_back(hot, write_plan)
-                self.require_locks()
-                return states
+                return write_rows_back(hot, write_plan)
 
         try:
             results = retry_while_moving(write)

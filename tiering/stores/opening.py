@@ -112,6 +112,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
     """
     warm = LedgerDatabase(settings.warm_pg_url, migrates=migrates)
     hot = warm if settings.is_one_database else Postgres(settings.hot_pg_url, "hot PostgreSQL")
+    hot.fence = warm.fence
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
     with ExitStack() as exit_stack:
         for store in (hot, warm, heat):

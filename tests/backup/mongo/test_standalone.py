@@ -23,13 +23,14 @@ from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.service import OplogArchiveService
 from tiering.cli.commands import run
 from tiering.context import open_current_stores
+from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.plan import MARKS_COLLECTION
 from tiering.model.backup import BackupKind, BackupState
 from tiering.recovery.api import backed_up_sources
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.dump import BATCH_DOCUMENTS
-from tiering.tradingagents.originals.lock import lock_originals
+from tiering.stores.postgres.connection import execute
 from tiering.tradingagents.stubs import STATE_DATABASE
 
 
@@ -203,11 +204,26 @@ def test_nothing_is_trimmed_during_a_backup(database, backups, configured, fresh
 
     def try_to_trim(_, namespace):
         order.append(namespace)
-        with open_current_stores() as stores, pytest.raises(errors.LeaseHeld), lock_originals(stores):
+        with open_current_stores() as stores, pytest.raises(errors.LeaseHeld), begin_operation(stores, Operation.ADOPT):
             pass
 
     backups.take(fresh_settings, url, BackupKind.FULL, now(), try_to_trim)
     assert order == [f"{STATE_DATABASE}.stubs", "a.bars"]
+
+
+@pytest.mark.slow
+def test_a_backup_that_has_lost_its_lock_against_trims_fails(database, backups, configured, fresh_settings, url):
+    database.client[STATE_DATABASE].stubs.insert_one({})
+    statement = """SELECT pg_terminate_backend(pid, 60000) FROM pg_locks JOIN pg_database d ON d.oid = database
+                   WHERE locktype = 'advisory' AND datname = current_database()"""
+
+    def lose_lock(*_):
+        with open_current_stores() as stores, stores.warm.transaction("end", "a session") as connection:
+            execute(connection, statement)
+
+    with pytest.raises(errors.CommitConflict, match="lock against trims was lost"):
+        backups.take(fresh_settings, url, BackupKind.FULL, now(), lose_lock)
+    assert not backups.catalogue.entries()
 
 
 @pytest.mark.slow

@@ -121,7 +121,7 @@ def hold_snapshot(database, pause):
 
 
 def hold_operation(database, pause):
-    with database.lock_operation(f"work of {os.getpid()}", "numbers", "") as is_held:
+    with database.hold_session_lock(f"work of {os.getpid()}", "work on", "numbers") as is_held:
         pause()
         assert is_held()
 

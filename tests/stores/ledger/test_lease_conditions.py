@@ -8,6 +8,7 @@ from tests.stores.ledger.rows import EARLIER, FOREIGN, LATER, NEIGHBOURS, UNIT
 from tests.support.builders import NOW
 from tiering import errors
 from tiering.model import Move, Plan, State, Transition
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger import definitions, holds, kept_ranges, read_copies, takeover, units
 from tiering.stores.postgres.connection import execute
@@ -160,7 +161,7 @@ def test_a_unit_whose_move_commits_meanwhile_is_not_taken(ledger, database):
 
 def test_no_step_begins_while_a_dump_takes_its_snapshots(ledger, database):
     move = ledger.add_move("PLANNED")
-    gate = f"SELECT pg_advisory_xact_lock(hashtextextended('{units.STEP_GATE}', 0))"
+    gate = f"SELECT pg_advisory_xact_lock(hashtextextended('{Lock.STEP_GATE}', 0))"
     write = "UPDATE tiering.move SET lease_owner = 'before the step'"
     database.call_overtaken(gate, write, lambda _: lease_briefly(ledger, move))
     assert database.column("SELECT lease_owner FROM tiering.move") == ["another run"]
@@ -208,8 +209,8 @@ def test_an_untier_waits_for_a_scheduler_and_stops_the_next(ledger, database):
 
 def test_an_operation_runs_in_one_process(database):
     with (
-        database.lock_operation("sweep", "", ""),
+        database.hold_session_lock(Lock.SHRINK, "shrink", ""),
         pytest.raises(errors.LeaseHeld),
-        database.lock_operation("sweep", "", ""),
+        database.hold_session_lock(Lock.SHRINK, "shrink", ""),
     ):
         pass

@@ -17,13 +17,13 @@ from tests.support.wait import wait_until
 from tests.tradingagents.gateway.incidents import DatabaseDump
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, new_backup_id
+from tiering.lifecycle import Operation, begin_operation
 from tiering.model.backup import PLATFORM, Backup, BackupKind, StoreName
 from tiering.query.api import query
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.postgres.connection import fetch
 from tiering.tradingagents.adoption import api
 from tiering.tradingagents.adoption.stores.mongo import platform_at
-from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.retention import expire_superseded
 from tiering.tradingagents.originals.slices import SliceLimits
 from tiering.tradingagents.originals.store import Originals
@@ -156,7 +156,7 @@ def test_a_trim_waits_for_a_round(site):
             attempts.update(fetch(connection, f"SELECT query_start FROM pg_stat_activity WHERE {waiting}"))
         return len(attempts) > 1 or trim.done()
 
-    with ThreadPoolExecutor() as pool, lock_originals(site.stores):
+    with ThreadPoolExecutor() as pool, begin_operation(site.stores, Operation.ADOPT):
         trim = pool.submit(site.trim, BARS)
         wait_until(has_tried_again)
     assert trim.result()[0].trimmed == 18

@@ -12,4 +12,3 @@ from .holds import find_named_holds as find_named_holds
 from .holds import lift_hold as lift_hold
 from .holds import place_hold as place_hold
 from .holds import reapply_holds as reapply_holds
-from .holds import require_current_holds as require_current_holds

@@ -18,6 +18,7 @@ from tiering.lifecycle.plan.compliance import HoldChange, Subject, held_until, h
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.model import Unit
 from tiering.policy.spans import add_span
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.compliance import HoldRow, hold_rows, server_time
 from tiering.stores.ledger.holds import set_hold_end
 from tiering.stores.ledger.units import append_audit
@@ -170,7 +171,7 @@ def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False, required
 @contextmanager
 def _lock_holds(stores: Stores) -> Iterator[None]:
     with stores.warm.transaction("change", "holds") as connection:
-        take_advisory_lock(connection, "tiering.holds")
+        take_advisory_lock(connection, Lock.HOLDS)
         yield
 
 

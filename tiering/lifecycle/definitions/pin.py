@@ -11,6 +11,7 @@ from tiering.lifecycle.plan.columns import is_compatible_type, plan_columns
 from tiering.lifecycle.schema.hot_table import require_tierable
 from tiering.lifecycle.schema.live_view import release_tables
 from tiering.model import Dataset
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.definitions import block_new_moves, put_definition
 from tiering.stores.ledger.units import append_audit
@@ -86,7 +87,7 @@ def _release_table(stores: Stores, dataset: Dataset, table: str) -> None:
 
 
 def _drop_empty_companions(connection: Connection, dataset: Dataset, *companions: str) -> None:
-    take_advisory_lock(connection, f"tiering.redefine.{dataset.name}")
+    take_advisory_lock(connection, Lock.DEFINITION.format(dataset.name))
     release_tables(connection, dataset)
     for table in partitions.existing_relations(connection, companions):
         # The lock comes first, so that no row can arrive between the check and the drop.

@@ -1,22 +1,33 @@
-"""Register the lake in external catalogs, and remember those, so that each sweep refreshes them before it deletes."""
+"""Register the lake in external catalogs, and refresh them after each change and before each sweep deletes."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import multiprocessing
+import time
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from multiprocessing.pool import ThreadPool
 from typing import TYPE_CHECKING
 
-from tiering.errors import SettingsError, TieringError
+from tiering.errors import SettingsError, StoreUnavailable, TieringError
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.marks import LAKE
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import registrations
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import take_advisory_lock
 
 if TYPE_CHECKING:
     from tiering.stores.lake.registered import ExternalCatalog
 
 log = logging.getLogger(__name__)
+
+FOLLOW_SECONDS = 30
+"""The longest that an operation waits for a catalog to refresh one table."""
+
+_retry_at: dict[tuple[str, str], float] = {}
+"""A catalog and its namespace → the time until which operations skip it after an outage, by the monotonic clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +49,7 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
     # An engine that uses the external catalog must not be able to delete the table's files.
     for table in stores.lake.datasets():
         stores.lake.forbid_purge(table)
-    changes = _change_each_table(stores, catalog.register)
+    changes = _change_each_table(stores, catalog_name, catalog.register)
     if changes.outcomes or not changes.problems:
         registrations.add_registration(stores.warm, catalog_name, namespace)
     return changes
@@ -47,7 +58,7 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
 def unregister_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogChanges:
     """Stop refreshing a catalog, even one that no longer exists, and remove the lake's tables from it."""
     registrations.remove_registration(stores.warm, catalog_name, namespace)
-    return _change_each_table(stores, _open_catalog(stores, catalog_name, namespace).unregister)
+    return _change_each_table(stores, catalog_name, _open_catalog(stores, catalog_name, namespace).unregister)
 
 
 def refresh_catalogs(stores: Stores) -> list[TieringError]:
@@ -55,12 +66,52 @@ def refresh_catalogs(stores: Stores) -> list[TieringError]:
     problems: list[TieringError] = []
     for catalog_name, namespace in registrations.list_registrations(stores.warm):
         try:
-            problems += _change_each_table(stores, _open_catalog(stores, catalog_name, namespace).register).problems
+            catalog = _open_catalog(stores, catalog_name, namespace)
+            problems += _change_each_table(stores, catalog_name, catalog.register).problems
         except SettingsError as exc:  # its owner may refresh it from another machine
             log.warning("catalog %s is not refreshed: %s", catalog_name, exc)
         except TieringError as exc:
             problems.append(exc)
     return problems
+
+
+def follow_lake(stores: Stores, tables: Collection[str]) -> None:
+    """Refresh these tables in every remembered catalog. A failure only warns: the next sweep refreshes them too."""
+    for registration in registrations.list_registrations(stores.warm) if tables else ():
+        began_at = time.monotonic()
+        if began_at < _retry_at.get(registration, 0):
+            continue
+        for table in sorted(tables):
+            try:
+                _refresh_in_time(stores, *registration, table)
+            except TieringError as exc:
+                log.warning("catalog %s is stale until a sweep or `tiering lake register`: %s", registration[0], exc)
+                if isinstance(exc, StoreUnavailable):
+                    # An outage then costs a run of many moves at most a tenth of its time.
+                    _retry_at[registration] = began_at + 10 * (time.monotonic() - began_at)
+                if isinstance(exc, StoreUnavailable | SettingsError):
+                    break
+
+
+def _refresh_in_time(stores: Stores, catalog_name: str, namespace: str, table: str) -> str:
+    """Most catalogs' clients have no timeout, so the request is left behind in a daemon thread."""
+
+    def register(table: str) -> str:
+        with ThreadPool(1) as thread:
+            result = thread.apply_async(lambda: _open_catalog(stores, catalog_name, namespace).register(table))
+            try:
+                return result.get(FOLLOW_SECONDS)
+            except multiprocessing.TimeoutError:
+                raise StoreUnavailable("register", table, f"no answer within {FOLLOW_SECONDS} s") from None
+
+    return _change_table(stores, catalog_name, register, table)
+
+
+def _change_table(stores: Stores, catalog_name: str, change: Callable[[str], str], table: str) -> str:
+    """Most catalogs drop an entry to replace it, so of two concurrent changes the older pointer could win."""
+    with stores.warm.transaction("register", table, lock_timeout_ms=1000 * FOLLOW_SECONDS) as connection:
+        take_advisory_lock(connection, Lock.EXTERNAL_CATALOG.format(catalog_name))
+        return change(table)
 
 
 def _open_catalog(stores: Stores, name: str, namespace: str) -> ExternalCatalog:
@@ -69,11 +120,11 @@ def _open_catalog(stores: Stores, name: str, namespace: str) -> ExternalCatalog:
     return ExternalCatalog(name, namespace, stores.lake)
 
 
-def _change_each_table(stores: Stores, change: Callable[[str], str]) -> CatalogChanges:
+def _change_each_table(stores: Stores, catalog_name: str, change: Callable[[str], str]) -> CatalogChanges:
     changes = CatalogChanges()
     for table in stores.lake.datasets():
         try:
-            changes.outcomes[table] = change(table)
+            changes.outcomes[table] = _change_table(stores, catalog_name, change, table)
         except TieringError as exc:
             changes.problems.append(exc)
     return changes

@@ -18,13 +18,13 @@ from datetime import datetime
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.collections import sum_fingerprints
-from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake.contents import as_raw_batch, fingerprint_file
 from tiering.lifecycle.lake.key_ranges import record_missing_ranges
 from tiering.lifecycle.lake.lake_file import ensure_table, open_lake_file, write_lake_file
 from tiering.lifecycle.move_context import compared_columns, require_equal_fingerprints
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.compact import (
     SMALL_BYTES,
     TARGET_BYTES,
@@ -90,25 +90,19 @@ def compact_dataset(
         CommitConflict: a unit of a group changed meanwhile; the earlier groups have been compacted.
         NotReconciled: the stores diverge after a restore or failover.
     """
-    if not dry_run:
-        marks.require_reconciled(stores, f"compaction of {dataset.name}")
-    if dataset.form is Form.FILES or not stores.lake.exists(dataset.name):
-        return []
-    require_definition(stores, dataset)
-    if not dry_run:
-        record_missing_ranges(stores, dataset)
+    with begin_operation(stores, Operation.COMPACT, actor, [dataset], dry_run=dry_run):
+        if dataset.form is Form.FILES or not stores.lake.exists(dataset.name):
+            return []
+        if not dry_run:
+            record_missing_ranges(stores, dataset)
 
-    groups = find_groups(stores, dataset, target_bytes, small_bytes)
-    if dry_run or not groups:
-        return [_describe_group(dataset, group) for group in groups]
-    is_table = dataset.form is Form.TABLE
-    columns = record_layout(stores, dataset, actor).stored if is_table else document_columns(dataset)
-    by_location = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
-    try:
+        groups = find_groups(stores, dataset, target_bytes, small_bytes)
+        if dry_run or not groups:
+            return [_describe_group(dataset, group) for group in groups]
+        is_table = dataset.form is Form.TABLE
+        columns = record_layout(stores, dataset, actor).stored if is_table else document_columns(dataset)
+        by_location = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
         return [_compact_group(stores, dataset, group, by_location, columns, actor) for group in groups]
-    finally:
-        # The earlier groups have been published even if a later one failed.
-        marks.advance_marks(stores)
 
 
 def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes: int) -> tuple[CompactionGroup, ...]:

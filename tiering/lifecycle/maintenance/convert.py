@@ -25,7 +25,6 @@ from typing import TypeVar
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.held_ranges import read_holds
@@ -33,6 +32,8 @@ from tiering.lifecycle.install import follow_columns, install_dataset
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.maintenance.convert_unit import convert_unit, preview_unit
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.value_changes import find_repeated_expressions
 from tiering.lifecycle.retries import retry_while_moving
@@ -42,6 +43,7 @@ from tiering.lifecycle.schema.table_layout import read_table_layout
 from tiering.lifecycle.schema.value_changes import TableEvidence, describe_changes, record_changes
 from tiering.model import Column, Dataset, Form, LakeColumn, State, Tier
 from tiering.model.migration import ChangeKind, Conversion, MigrationState
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import table_evidence, takeover
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.records import OPEN_STATES, Remedy, UnitRecord
@@ -90,8 +92,7 @@ def convert_dataset(
         HeldError, ObjectLocked, InDeepArchive: a unit cannot be rebuilt now. Nothing was converted.
     """
     require_convertible(stores, dataset)
-    require_current_holds(stores, "convert", actor, marks.stores_of(stores, dataset))
-    with stores.warm.lock_operation(f"convert {dataset.name}", "in the ledger", "Wait until it has finished."):
+    with begin_operation(stores, Operation.CONVERT, actor, [dataset]):
         _retire_missing_columns(stores, dataset, request.discarded)
         lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
         evidence: TableEvidence = retry_while_moving(_record_request, stores, dataset, request, now, actor)
@@ -108,13 +109,12 @@ def convert_dataset(
             for record in units:
                 convert_unit(stores, dataset, record.unit, converter, now, actor)
                 progress(record.unit.name, len(units))
-            invalidate_cache(stores)
+            invalidate_cache(stores)  # a call that is repeated after the next commit has nothing left to write
             # This comes last. Until it commits, moves stay stopped, and a repeated call continues the conversion.
             state = replace(state, changes=(), conversion=replace(state.conversion, is_finished=True))
             with stores.warm.transaction("convert", dataset.name) as connection:
                 table_evidence.put_state(connection, dataset.name, evidence.version, state, evidence.sample)
                 append_audit(connection, actor, "convert-done", dataset.name, None, {"number": state.conversion.number})
-            marks.advance_marks(stores)
 
         layout, _ = record_changes(stores, dataset)
         follow_columns(stores, dataset, layout)  # the views refuse queries during a conversion
@@ -334,7 +334,7 @@ def _record_request(
     if rebuilds := converter.has_work and bool(has_moved_rows or conversion.number):
         _require_rebuildable(stores, dataset, converter, now)
     with stores.warm.transaction("convert", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
+        take_advisory_lock(connection, Lock.COLUMNS.format(dataset.name))
         if rebuilds:
             number = conversion.number or takeover.new_move_id(connection)
             state = replace(state, conversion=replace(conversion, number=number))

@@ -12,11 +12,10 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.held_ranges import read_holds
-from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.hot_survey import count_late_rows, read_grid
 from tiering.lifecycle.planning.survey import list_remaining_units
@@ -73,21 +72,17 @@ def discard_dataset(
     stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str, progress: Callable[[str], None]
 ) -> list[Residence]:
     """Trash every row of a dataset and of its children. Can be killed and repeated. Raises as `plan_discard`."""
-    require_current_holds(stores, "discard", actor, marks.stores_of(stores, dataset))
-    with stores.warm.lock_operation(f"discard {dataset.root.name}", "in the ledger", "Wait until it has finished."):
+    with begin_operation(stores, Operation.DISCARD, actor, dataset.root.family):
         residences = plan_discard(stores, dataset, now)
         with stores.warm.transaction("discard", dataset.name) as connection:
             append_audit(connection, actor, "discard", dataset.name, None, {"units": len(residences), "reason": reason})
-        try:
-            for member in reversed(dataset.family):
-                lifecycle.finish_interrupted_moves(stores, member, now, actor)
-                retry_while_moving(_cancel_open_moves, stores, member)
-                for unit, sealed_table in _iter_copies(stores, member):
-                    move_id = retry_while_moving(_open_expiry, stores, member, unit, sealed_table, now, actor)
-                    lifecycle.run_moves(stores, [move_id], now, actor, [MoveStep.COMMIT])
-                    progress(unit.name)
-        finally:
-            invalidate_cache(stores)
+        for member in reversed(dataset.family):
+            lifecycle.finish_interrupted_moves(stores, member, now, actor)
+            retry_while_moving(_cancel_open_moves, stores, member)
+            for unit, sealed_table in _iter_copies(stores, member):
+                move_id = retry_while_moving(_open_expiry, stores, member, unit, sealed_table, now, actor)
+                lifecycle.run_moves(stores, [move_id], now, actor, [MoveStep.COMMIT])
+                progress(unit.name)
     return residences
 
 

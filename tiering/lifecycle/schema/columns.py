@@ -31,6 +31,7 @@ from tiering.lifecycle.schema.defaults import resolve_initial_defaults
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.model import Column, Dataset, Fingerprint, Kind, LakeColumn
 from tiering.policy.inventory import COLUMNS_MAX
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.columns import (
     WantedColumn,
     find_missing_types,
@@ -134,7 +135,7 @@ def _try_record_layout(stores: Stores, dataset: Dataset, actor: str) -> ColumnLa
     if _describe_hot_table(stores, dataset) != (table_columns, source):
         return None
     with stores.warm.transaction("record columns of", dataset.name) as connection:
-        take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
+        take_advisory_lock(connection, Lock.COLUMNS.format(dataset.name))
         if known_columns(connection, dataset.name) != ledger_entry:
             return None
         # Units may have moved during the wait for the lock, and a new column is unknown in those too.

@@ -12,6 +12,7 @@ from tiering.lifecycle.schema.hot_table import missing_tables_remedy
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.model.buckets import IF_NONE_MATCH
 from tiering.model.text import plural
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import FILES
 from tiering.stores.postgres import partitions
@@ -75,7 +76,7 @@ def create_hot_tables(stores: Stores) -> None:
     script_names = dict.fromkeys(dataset.schema for dataset, _ in scripts if dataset.schema)
     subject = ", ".join(script_names) or "application tables"
     with stores.hot.transaction("install", subject) as connection:
-        take_advisory_lock(connection, "tiering.install")
+        take_advisory_lock(connection, Lock.INSTALL)
         for dataset, script in scripts:
             table = partitions.hot_parent(dataset)
             if not script or partitions.relation_exists(connection, table):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tiering.model import Column, Dataset, Unit
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.takeover import block_moves
 from tiering.stores.ledger.units import read_units
 from tiering.stores.opening import Stores
@@ -20,7 +21,7 @@ def install_guard(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -
     """Create or update a dataset's triggers. Call it once the sealed and warm tables have the hot table's columns."""
     moved_ranges = _read_moved_ranges(stores, dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        take_advisory_lock(connection, "tiering.install")
+        take_advisory_lock(connection, Lock.INSTALL)
         late_guard.install(connection, dataset, columns, has_warm=stores.is_one_database)
         late_guard.add_units(connection, dataset, moved_ranges)
 

@@ -20,6 +20,7 @@ from tiering.model.text import plural
 from tiering.policy.inventory import TablePart
 from tiering.policy.obstacles import Obstacle, reject_blocking
 from tiering.policy.spans import unit_bounds
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, owner_partitions, partitions
 from tiering.stores.postgres.catalog_cache import cache_catalog
@@ -181,7 +182,7 @@ class OwnerPartitions(TableLayout):
         """Give the table a default partition if it has none. Writes to ranges that have left need one."""
         dataset = self.dataset
         with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            take_advisory_lock(connection, "tiering.install")
+            take_advisory_lock(connection, Lock.INSTALL)
             if not partitions.relation_exists(connection, late := partitions.late_partition(connection, dataset)):
                 # The new partition inherits the foreign keys, which also locks the tables that they reference.
                 lock_briefly(connection, dataset.table, *owner_partitions.referenced_tables(connection, dataset.table))

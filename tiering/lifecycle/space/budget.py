@@ -27,6 +27,7 @@ from tiering.model import Move, Plan, Tier, Transition
 from tiering.model.space import BudgetWait, SpaceCost
 from tiering.model.text import format_bytes, format_time, plural
 from tiering.policy.spans import subtract_span
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import space as ledger
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
@@ -45,7 +46,7 @@ def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
     with stores.warm.transaction("reserve space for", plan.dataset) as connection:
         if budget.disk_bytes:
             # All datasets share the budget. Without the lock, two runs could both reserve the same free space.
-            take_advisory_lock(connection, "tiering.disk_budget")
+            take_advisory_lock(connection, Lock.DISK_BUDGET)
         use = _read_use(stores, plan)
         moves = tuple(move for move in admit_moves(costs, budget, use).moves if move not in unmeasured)
         wave = _open_moves(stores, replace(plan, moves=moves))

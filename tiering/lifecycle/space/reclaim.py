@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.space.kinds import space_of
 from tiering.model import Dataset
 from tiering.model.space import ShrinkStep, SpaceUsage
@@ -75,13 +76,13 @@ def shrink_dataset(stores: Stores, dataset: Dataset, steps: Sequence[ShrinkStep]
     """
     from tiering.lifecycle.install import install_dataset  # a slow import
 
-    marks.require_reconciled(stores, "shrink")
-    hint = "Run again when it has ended."
     new_sizes = []
-    with stores.warm.lock_operation("shrink", dataset.name, hint):
+    with begin_operation(stores, Operation.SHRINK, actor, [dataset]):
         with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
             for owner in lease_owners(connection, dataset.root.name).values():
-                raise errors.LeaseHeld("shrink", dataset.name, f"{owner} is moving its rows", hint)
+                raise errors.LeaseHeld(
+                    "shrink", dataset.name, f"{owner} is moving its rows", "Run again when it has ended."
+                )
         # A rewrite forgets the defaults of added columns and hides a migration's traces, so both are recorded first.
         install_dataset(stores, dataset)
         for step in steps:

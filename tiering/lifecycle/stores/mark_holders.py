@@ -14,6 +14,7 @@ import tiering.sql
 from tiering import errors
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, MARKS_COLLECTION, WARM_MONGO
 from tiering.model.marks import Mark
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket
@@ -155,7 +156,7 @@ class PostgresHolder:
         """Replace the row. Creates its table in a database from before marks existed, such as a restored one."""
         with self.database.transaction("write the high-water mark of", self.database.name) as connection:
             if fetch_value(connection, "SELECT to_regclass('tiering.hot_mark')") is None:
-                take_advisory_lock(connection, "tiering.install")
+                take_advisory_lock(connection, Lock.INSTALL)
                 execute(connection, tiering.sql.read("schemas"))
             execute(
                 connection,

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import Postgres, fetch_value
 from tiering.stores.postgres.locks import lock_briefly
@@ -14,14 +15,13 @@ from tiering.stores.postgres.locks import lock_briefly
 
 def hold_stage_table(database: Postgres, table: str, subject: str) -> AbstractContextManager[Callable[[], bool]]:
     """Reserve a stage table's name until the block ends or the process dies; LeaseHeld if another process has it."""
-    return database.lock_operation(f"fill {table}", f"for {subject}", "Wait until it has finished.")
+    return database.hold_session_lock(Lock.STAGE_TABLE.format(table), "stage", subject)
 
 
 def is_held(connection: Connection, table: str) -> bool:
     """Return whether a process has reserved a stage table. If not, none can until the transaction ends."""
-    # The key must be the one that `lock_operation` derives in `hold_stage_table`.
     statement = "SELECT NOT pg_try_advisory_xact_lock_shared(hashtextextended(%s, 0))"
-    return bool(fetch_value(connection, statement, (f"tiering.fill {table}",)))
+    return bool(fetch_value(connection, statement, (Lock.STAGE_TABLE.format(table),)))
 
 
 def read_stamp(connection: Connection, table: str, like: str) -> object:

@@ -9,13 +9,15 @@ from datetime import datetime
 from functools import partial
 
 from tiering.errors import NotOwner, NotReconciled, ObjectLocked, TieringError, TransientError
-from tiering.lifecycle.compliance import erased, holds
+from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.validation_results import RESULTS_MAX
 from tiering.lifecycle.lake.registrations import refresh_catalogs
 from tiering.lifecycle.maintenance import rehydrate
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.space.reclaim import vacuum_tables
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
@@ -40,12 +42,13 @@ def run_sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = Fals
         NotReconciled: the stores diverge after a restore or failover.
         TieringError: the first error, after everything else has been swept.
     """
-    if dry_run:
-        marks.warn_if_diverged(stores)
-    else:
-        holds.require_current_holds(stores, "sweep", actor)
-        erased.synchronize_records(stores)
+    with begin_operation(stores, Operation.SWEEP, actor, dry_run=dry_run):
+        return _sweep_stores(stores, now, actor, dry_run=dry_run)
 
+
+def _sweep_stores(stores: Stores, now: datetime, actor: str, *, dry_run: bool) -> list[SweepResult]:
+    if not dry_run:
+        erased.synchronize_records(stores)
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
         run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)
     results: list[SweepResult] = []

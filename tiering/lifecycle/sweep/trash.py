@@ -23,6 +23,7 @@ from tiering.model.document_location import DocumentLocation
 from tiering.model.document_time import time_field
 from tiering.model.text import format_time
 from tiering.policy.spans import subtract_span, unit_bounds
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.objects import forget_objects, list_objects
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, TrashRecord, UnitRecord
@@ -192,7 +193,7 @@ def _drop_collection(
     documents = database_of(run.stores, location)
     collection = location.collection
     with run.claim_trash(items) as (connection, claimed_items):
-        take_advisory_lock(connection, f"tiering.sweep.{location}")
+        take_advisory_lock(connection, Lock.TRASH_ITEM.format(location))
         # Several moves share a collection. It can be dropped only if this sweep has claimed all of their items.
         if len(claimed_items) == trash.count_collection_items(connection, str(location)) > 0:
             documents.drop(collection)

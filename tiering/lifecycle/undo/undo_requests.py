@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
@@ -23,7 +22,7 @@ from tiering.lifecycle.schema.value_changes import require_not_replaced
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
 from tiering.policy.spans import add_span, subtract_span
-from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
 from tiering.stores.ledger.survey import list_unit_moves
 from tiering.stores.ledger.units import append_audit
@@ -168,22 +167,17 @@ def undo_moves(
         NotReconciled: the stores diverge after a restore or failover.
         LeaseHeld, HeldError: an erasure is running, or is unfinished.
     """
-    marks.require_reconciled(stores, "undo", marks.stores_of(stores, dataset))
-    install.install_dataset(stores, dataset)
-    require_not_replaced(stores, dataset, "undo")
-    # The trash of a committed move is incomplete until its source has been retired.
-    lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
+    # Only an undone expiry changes query results. Any other undo changes where the rows are stored.
+    has_expiry = any(move.transition is Transition.EXPIRE for move in moves)
     results = []
-    with block_erasures(stores, dataset) as require_lock:
-        try:
-            for move in moves:
-                require_lock()
-                results.append(move if move.refusal else _undo_move(stores, dataset, move, now, actor, reason))
-                progress(move.unit)
-        finally:
-            # Only an undone expiry changes query results. Any other undo changes where the rows are stored.
-            if any(move.transition is Transition.EXPIRE for move in moves):
-                invalidate_cache(stores)
+    with begin_operation(stores, Operation.UNDO_EXPIRY if has_expiry else Operation.UNDO_MOVE, actor, [dataset]):
+        install.install_dataset(stores, dataset)
+        require_not_replaced(stores, dataset, "undo")
+        # The trash of a committed move is incomplete until its source has been retired.
+        lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
+        for move in moves:
+            results.append(move if move.refusal else _undo_move(stores, dataset, move, now, actor, reason))
+            progress(move.unit)
     install.prepare_units(stores, dataset, now)
     return results
 
@@ -200,31 +194,6 @@ def _undo_move(
     if result is None:
         return replace(move, refusal="it has moved meanwhile, or its trash is incomplete: `tiering fsck`", warning="")
     return replace(move, returns_to=result.plan.tier, row_count=result.row_count, late_count=result.late_count)
-
-
-@contextmanager
-def block_erasures(stores: Stores, dataset: Dataset, operation: str = "undo") -> Iterator[Callable[[], None]]:
-    """Block erasures while rows return. An unfinished erasure may have cleared a unit, but not yet its trash.
-
-    Call the yielded function before each write. It raises StoreUnavailable if the lock was lost, as by a restart.
-    """
-    if not dataset.subject:
-        yield lambda: None
-        return
-
-    def require_lock() -> None:
-        if not is_held():
-            cause = "the lock against erasures was lost with its connection"
-            raise errors.StoreUnavailable(operation, dataset.name, cause, f"Repeat the {operation}.")
-
-    busy_hint = f"{operation.capitalize()} when the erasure has finished."
-    with stores.warm.lock_operation("erase", "a person", busy_hint) as is_held:
-        with stores.warm.transaction("list", "erasures", read_only=True) as connection:
-            is_unfinished = trash.has_open_erasure(connection)
-        if is_unfinished:
-            hint = f"Run `tiering erase` for that person again, so that the {operation} cannot bring their rows back."
-            raise errors.HeldError(operation, dataset.name, "an erasure is unfinished", hint)
-        yield require_lock
 
 
 def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str) -> int:

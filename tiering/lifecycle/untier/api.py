@@ -23,7 +23,7 @@ Rejected alternatives:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -37,6 +37,8 @@ from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.maintenance.convert import prepare_return
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
@@ -131,10 +133,7 @@ def untier_dataset(
         SchemaMismatch: the returning rows would stop a subscriber. Nothing was changed.
     """
     _validate_request(dataset, begin, end)
-    marks.require_reconciled(stores, "untier", marks.stores_of(stores, dataset))
-    for member in dataset.family:  # before the range is marked
-        require_definition(stores, member, is_untier=True)
-    with lock_untier(stores, dataset):
+    with begin_operation(stores, Operation.UNTIER, actor, dataset.family):
         if dataset.form is Form.TABLE and (entries := list_tiered_units(stores, dataset, begin, end)):
             units = [entry.unit for entry in entries if entry.row_count]
             reject_blocking("untier", dataset.name, find_untier_obstacles(stores, dataset, units))
@@ -153,7 +152,7 @@ def resume_tiering(
     Raises:
         PermanentError: an interrupted `untier` has left one of them half copied, or a partition has withheld rows.
     """
-    with lock_untier(stores, dataset):
+    with begin_operation(stores, Operation.RESUME_TIERING, actor, dataset.family):
         ranges = list_kept_ranges(stores, dataset)
         for entry in list_tiered_units(stores, dataset, begin, end):
             member = lifecycle.require_dataset(stores, entry.unit.dataset)
@@ -172,11 +171,6 @@ def list_kept_ranges(stores: Stores, dataset: Dataset) -> list[tuple[datetime, d
     """List the ranges of a dataset that stay in the hot tier."""
     with stores.warm.transaction("list kept ranges of", dataset.name, read_only=True) as connection:
         return kept_ranges(connection, dataset.name)
-
-
-def lock_untier(stores: Stores, dataset: Dataset) -> AbstractContextManager[object]:
-    """Keep other processes from untiering a dataset."""
-    return stores.warm.lock_operation(f"untier {dataset.name}", "in the ledger", "Wait until it has finished.")
 
 
 def _effects_of(dataset: Dataset) -> UntierEffects:
@@ -218,7 +212,7 @@ def _set_kept_hot(
 def untier_units(
     stores: Stores, units: Sequence[TieredUnit], now: datetime, actor: str, progress: Callable[[str, int], None]
 ) -> list[TieredUnit]:
-    """Bring back units of kept ranges, under `lock_untier`. The result also has the children that were affected."""
+    """Bring back units of kept ranges, under `Lock.UNTIER`. The result also has the children that were affected."""
     stuck_units: dict[datetime, str] = {}
     results = {(entry.unit.dataset, entry.unit.begin): entry for entry in units}
     for unit in (entry.unit for entry in units):
@@ -242,8 +236,6 @@ def untier_units(
                 entry = results.get((name, unit.begin), TieredUnit(replace(unit, dataset=name), SEALED, 0))
                 results[name, unit.begin] = replace(entry, handover=handover)
         progress(unit.name, len(units))
-    # The mark reveals a restore of the ledger that loses these commits.
-    marks.advance_marks(stores)
     return list(results.values())
 
 

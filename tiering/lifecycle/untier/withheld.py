@@ -9,10 +9,10 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering import errors
-from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.held_ranges import lock_dataset_holds
-from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.operations.declarations import Operation
+from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.stores.waiting_rows import WaitingRows, reject_bad_sql
 from tiering.lifecycle.untier import api as untier
 from tiering.lifecycle.untier import tables as untier_tables
@@ -63,14 +63,13 @@ def change_withheld(
         BadArgument: PostgreSQL rejects the SQL.
         HeldError: a unit with such rows is under legal hold.
     """
-    operation = "change withheld rows of"
+    operation = Operation.CHANGE_WITHHELD.verb
     root = dataset.root
-    require_current_holds(stores, operation, actor, marks.stores_of(stores, root))
     action = "drop-withheld" if assignments is None else "correct-withheld"
     row_count = 0
     trash_tables = list[str]()
     units = list[untier.TieredUnit]()
-    with untier.lock_untier(stores, root):
+    with begin_operation(stores, Operation.CHANGE_WITHHELD, actor, [root]):
         tables = _list_withheld_tables(stores, dataset)
         if assignments is not None:
             reject_blocking(operation, dataset.name, find_untier_obstacles(stores, root, list(tables)))

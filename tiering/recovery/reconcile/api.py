@@ -10,7 +10,7 @@ from typing import Protocol, cast
 
 from tiering import errors
 from tiering.hooks.loader import load_platform
-from tiering.lifecycle import install_schemas, invalidate_cache, retry_patiently
+from tiering.lifecycle import Operation, begin_operation, install_schemas, invalidate_cache, retry_patiently
 from tiering.lifecycle.compliance import reapply_holds
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.integrity import (
@@ -70,7 +70,7 @@ def run_reconciliation(
     stores = replace(stores, is_reconciling=True)
     platform = load_platform()
     _require_owner(stores, dry_run=dry_run)
-    with stores.warm.lock_operation("reconcile", "the stores", "Wait until the other reconciliation has finished."):
+    with begin_operation(stores, Operation.RECONCILE, actor):
         divergences = find_divergences(stores)
         if not divergences and not _is_installed(stores):
             return Reconciled((), (), ())

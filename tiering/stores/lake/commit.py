@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.compacted import forget_compacted, list_compacted
 from tiering.stores.ledger.lake_catalog import list_unit_files
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 def lock_publisher(connection: Connection, dataset: str) -> None:
     """Serialise the publishers of a lake table; the loser of a race would have to write its metadata again."""
-    take_advisory_lock(connection, f"tiering.publish.{dataset}")
+    take_advisory_lock(connection, Lock.PUBLISH.format(dataset))
 
 
 def change_files(

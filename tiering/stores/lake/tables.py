@@ -41,6 +41,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, NotFound, SchemaMismatch, SettingsError
 from tiering.model import Column, Span
+from tiering.stores.advisory_locks import LAKE_CATALOG_KEY
 from tiering.stores.arrow.types import EXACT_FIELD_ID, read_file_fields
 from tiering.stores.lake.catalog import (
     CATALOG,
@@ -65,8 +66,6 @@ from tiering.stores.lake.schema import (
 from tiering.stores.ledger.lake_catalog import swap_table_pointer
 from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value, map_errors, translate_error
-
-_INSTALL_LOCK = 0x7469_6572_6C61_6B65  # "tierlake": serialises the creation of the catalog's tables
 
 _EVOLVE_ATTEMPTS = 3
 
@@ -229,6 +228,7 @@ class IcebergLake:
         Raises:
             CommitConflict: the pointer has moved since staging. The caller must roll back and stage again.
         """
+        self._database.fence.note_lake_commit(staged.dataset)
         with map_errors("commit to lake", staged.dataset):
             is_swapped = swap_table_pointer(
                 connection, CATALOG, NAMESPACE, staged.dataset, staged.old_location, staged.new_location
@@ -353,13 +353,13 @@ class IcebergLake:
     def _open_catalog(self) -> StagingCatalog:
         """Open the catalog, creating its schema, tables and namespace if they do not exist."""
         with self._database.transaction("open lake catalog", NAMESPACE) as connection:
-            execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
+            execute(connection, "SELECT pg_advisory_xact_lock(%s)", (LAKE_CATALOG_KEY,))
             if fetch_value(connection, "SELECT to_regnamespace('tiering')") is None:
                 # Commit now: the catalog creates its tables in this schema over its own connection.
                 execute(connection, "CREATE SCHEMA tiering")
                 connection.commit()
                 # The commit has released the lock.
-                execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
+                execute(connection, "SELECT pg_advisory_xact_lock(%s)", (LAKE_CATALOG_KEY,))
             catalog = open_catalog(self._database.url, self._objects)
             if not catalog.namespace_exists(NAMESPACE):
                 catalog.create_namespace(NAMESPACE)

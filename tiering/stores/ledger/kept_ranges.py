@@ -9,6 +9,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Plan
 from tiering.policy.spans import overlaps_any
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.version import has_ledger_table
 from tiering.stores.postgres.connection import execute, fetch, take_advisory_lock
 
@@ -33,7 +34,7 @@ def list_ranges_kept_by(connection: Connection, dataset: str, actor_prefix: str)
 
 def set_range_kept(connection: Connection, dataset: str, begin: datetime, end: datetime, *, is_kept: bool) -> None:
     """Add a range to the kept ones, or subtract it. Waits for schedulers that are recording moves."""
-    take_advisory_lock(connection, f"tiering.kept.{dataset}")
+    take_advisory_lock(connection, Lock.KEPT_RANGES.format(dataset))
     execute(connection, "INSERT INTO tiering.kept_hot VALUES (%s, '{}') ON CONFLICT DO NOTHING", (dataset,))
     change = f"ranges {'+' if is_kept else '-'} tstzmultirange(tstzrange(%s, %s))"
     execute(connection, f"UPDATE tiering.kept_hot SET ranges = {change} WHERE dataset = %s", (begin, end, dataset))
@@ -41,7 +42,7 @@ def set_range_kept(connection: Connection, dataset: str, begin: datetime, end: d
 
 def require_not_kept(connection: Connection, plan: Plan) -> None:
     """Refuse a plan that would move a kept unit, and let no range be kept until the transaction ends."""
-    take_advisory_lock(connection, f"tiering.kept.{plan.dataset}", shared=True)
+    take_advisory_lock(connection, Lock.KEPT_RANGES.format(plan.dataset), shared=True)
     ranges = kept_ranges(connection, plan.dataset)
     for move in plan.moves:
         if overlaps_any(move.unit.begin, move.unit.end, ranges):

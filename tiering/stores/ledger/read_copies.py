@@ -13,6 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Tier, Unit
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import read_units
 from tiering.stores.postgres.connection import (
@@ -53,12 +54,12 @@ def list_copies(connection: Connection, dataset: str, begin: datetime | None = N
 
 def lock_copy(connection: Connection, dataset: str, begin: datetime) -> None:
     """Prevent others from creating or dropping this unit's copy until the transaction ends."""
-    take_advisory_lock(connection, f"tiering.rehydrate.{dataset}.{begin.isoformat()}")
+    take_advisory_lock(connection, Lock.READ_COPY.format(dataset, begin.isoformat()))
 
 
 def lock_copies(connection: Connection, dataset: str, *, shared: bool) -> None:
     """Lock all read copies of a dataset: shared while creating one, exclusive while searching for leftovers."""
-    take_advisory_lock(connection, f"tiering.rehydrate.{dataset}", shared=shared)
+    take_advisory_lock(connection, Lock.READ_COPIES.format(dataset), shared=shared)
 
 
 def pop_copy_record(connection: Connection, dataset: str, begin: datetime) -> list[CopyRecord]:

@@ -13,8 +13,9 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import time_of
+from tiering.stores.advisory_locks import LEASE_SPACE
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import LEASE_SPACE, unit_from_row
+from tiering.stores.ledger.units import unit_from_row
 from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.times import newest_value_query

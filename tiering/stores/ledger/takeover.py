@@ -14,9 +14,10 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import State, Transition, Unit
+from tiering.stores.advisory_locks import LEASE_SPACE
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
-from tiering.stores.ledger.units import LEASE_SPACE, read_unit
+from tiering.stores.ledger.units import read_unit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
 
 _OPEN = [str(state) for state in OPEN_STATES]

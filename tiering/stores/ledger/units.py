@@ -18,6 +18,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Move, Plan, State, StorageClass, Tier, Transition, Unit
 from tiering.model.holds import Hold
+from tiering.stores.advisory_locks import LEASE_SPACE, Lock
 from tiering.stores.ledger.holds import list_holds
 from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import MoveDetails
@@ -38,12 +39,6 @@ from tiering.stores.postgres.connection import (
     fetch_value,
     take_advisory_lock,
 )
-
-STEP_GATE = "tiering.steps"
-"""No step of a move begins while this advisory lock is held. A logical backup uses it to get its snapshots."""
-
-LEASE_SPACE = 0x7 << 28
-"""The first key of a lease's advisory lock, chosen to avoid applications' locks. The second is the move id."""
 
 Leases = dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]
 """Move id → the leased move, or the error that prevented its lease."""
@@ -159,7 +154,7 @@ class Ledger:
         """
         with self.database.session("lease move", ", ".join(map(str, move_ids))) as connection:
             # In autocommit mode the lock is released at once, so this only waits until the gate is open.
-            take_advisory_lock(connection, STEP_GATE, shared=True)
+            take_advisory_lock(connection, Lock.STEP_GATE, shared=True)
             yield _acquire_leases(connection, move_ids, owner)
 
     def advance(

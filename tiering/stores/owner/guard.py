@@ -22,6 +22,7 @@ from pathlib import Path
 from tiering import errors
 from tiering.model.text import TimeStyle, format_time
 from tiering.settings import RecoverySettings, Settings, load_settings
+from tiering.stores.fence import WriteFence
 from tiering.stores.mongo.opening import open_documents
 from tiering.stores.objects.backups import is_same_location, open_backup_location
 from tiering.stores.owner import ledger, plan
@@ -131,7 +132,8 @@ class Ownership:
         """Return the guard for a store's adapter. With `needs_bucket`, it raises NotFound for a missing bucket."""
         # If both tiers are in one MongoDB database, it has a single claim, under the hot tier's name.
         is_one_mongo = name == plan.WARM_MONGO and name not in self.holders
-        return WriteGuard(_StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name, needs_bucket=needs_bucket))
+        check = _StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name, needs_bucket=needs_bucket)
+        return WriteGuard(check, self.warm.fence)
 
     def replace_claim(
         self,
@@ -246,17 +248,19 @@ def _is_owner_alive(claim: OwnerClaim, facts: LedgerFacts) -> bool:
 class WriteGuard:
     """Runs a check before the writes to one store, unless it has just passed. Thread-safe."""
 
-    def __init__(self, check: Callable[[], object]) -> None:
+    def __init__(self, check: Callable[[], object], fence: WriteFence | None = None) -> None:
         self._check = check
+        self._fence = fence or WriteFence()
         self._passed_at = -math.inf
         self._lock = threading.Lock()
 
     def __call__(self, is_deletion: bool) -> None:
-        """Raise NotOwner unless the write may go ahead."""
+        """Raise NotOwner, or the fence's StoreUnavailable, unless the write may go ahead."""
         with self._lock:
             if time.monotonic() - self._passed_at > (DELETE_SECONDS if is_deletion else WRITE_SECONDS):
                 self._check()
                 self._passed_at = time.monotonic()
+        self._fence.admit_write()
 
 
 class _StoreCheck:

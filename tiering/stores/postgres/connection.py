@@ -8,15 +8,18 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import psycopg2
+import psycopg2.errors
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.process.waiting import wait_while
 from tiering.sql import LEDGER_VERSION
 from tiering.stores import stalls
 from tiering.stores.activity import current_activity, record_store_call
+from tiering.stores.fence import WriteFence
 from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
 from tiering.stores.postgres.liveness import SILENCE_SETTINGS, hold_session, limit_blocking, release_session
@@ -207,11 +210,12 @@ def _describe_server(exc: psycopg2.Error) -> str:
 
 
 class Postgres:
-    """One database. Connects on first use; thread-safe."""
+    """One database. Connects on first use; thread-safe. Each commit that has written must pass its `fence`."""
 
     def __init__(self, url: SecretStr, name: str) -> None:
         self.name = name
         self.url = url
+        self.fence = WriteFence()
         self._pool = ConnectionPool(self._connect)
         self._activity = current_activity.get()  # the run that uses it, which the threads of its steps do not know
 
@@ -226,7 +230,9 @@ class Postgres:
         defaults = {"connect_timeout": 5, "application_name": "tiering", **KEEPALIVES}
         version = {"tiering.ledger_version": str(LEDGER_VERSION)}  # see refuse_older_program in ledger_2.sql
         parameters = defaults | parse_url(self.url, self.name)
-        return open_session(parameters, SESSION_SETTINGS | version, self._track_session, _AFTER_LOGIN)
+        connection = open_session(parameters, SESSION_SETTINGS | version, self._track_session, _AFTER_LOGIN)
+        connection.fence = self.fence
+        return connection
 
     def _track_session(self, connection: Connection) -> None:
         self._activity = current_activity.get() or self._activity
@@ -307,25 +313,32 @@ class Postgres:
         hold_session(connection)
 
     @contextlib.contextmanager
-    def lock_operation(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:
-        """Prevent other processes from running the same operation on this database while the body runs.
+    def hold_session_lock(
+        self, key: str, operation: str, subject: str, wait_seconds: float = 0
+    ) -> Iterator[Callable[[], bool]]:
+        """Hold a lock of advisory_locks.py while the body runs. Operations do so through `begin_operation`.
 
         A killed or frozen process loses the lock with its connection. A server restart also releases it; the
         yielded function returns whether the lock is still held.
 
         Raises:
-            LeaseHeld: another process is running the operation.
+            LeaseHeld: another process has the lock, also after `wait_seconds`.
         """
         connection = self.connect(operation)
         try:
-            try:
-                with map_errors(operation, subject):
-                    hold_session(connection)
-                    # The server takes a moment to notice that the holder was killed.
-                    execute(connection, "SET lock_timeout = '2s'")
-                    execute(connection, "SELECT pg_advisory_lock(hashtextextended(%s, 0))", (f"tiering.{operation}",))
-            except errors.CommitConflict as exc:
-                raise errors.LeaseHeld(operation, subject, "another process is already doing this", hint) from exc
+            with map_errors(operation, subject):
+                hold_session(connection)
+                # The server takes a moment to notice that the holder was killed. A longer wait would hold a snapshot.
+                execute(connection, "SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
+
+            def is_taken() -> bool:
+                with map_errors(operation, subject), contextlib.suppress(psycopg2.errors.LockNotAvailable):
+                    return not execute(connection, "SELECT pg_advisory_lock(hashtextextended(%s, 0))", (key,))
+                return True
+
+            if wait_while(is_taken, wait_seconds, 0):
+                cause = f"another process has the lock `{key.removeprefix('tiering.')}`"
+                raise errors.LeaseHeld(operation, subject, cause, "Try again when it has finished.")
 
             def is_held() -> bool:
                 with contextlib.suppress(psycopg2.Error):

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, take_advisory_lock
 
@@ -51,7 +52,7 @@ def keep_ledger_off_search_path(connection: Connection) -> bool:
     Returns:
         Whether the role's search_path was changed, which only new sessions see.
     """
-    take_advisory_lock(connection, "tiering.install")
+    take_advisory_lock(connection, Lock.INSTALL)
     execute(connection, "SET LOCAL search_path TO DEFAULT")  # without what our sessions append
     statement = """SELECT setting FROM pg_settings
                    WHERE name = 'search_path' AND source NOT IN ('client', 'database user') AND session_user = 'tiering'

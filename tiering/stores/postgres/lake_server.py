@@ -16,6 +16,7 @@ from pydantic import SecretStr
 
 from tiering.process.service import parse_address
 from tiering.settings import Settings
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.postgres.connection import (
     execute,
     execute_format,
@@ -94,7 +95,7 @@ def ensure_server(connection: Connection, endpoint: LakeEndpoint) -> None:
 
     The extension postgres_fdw must exist.
     """
-    take_advisory_lock(connection, f"tiering.{SERVER}")
+    take_advisory_lock(connection, Lock.LAKE_SERVER)
     options = read_server_options(connection)
     if options is None:
         template = f"""CREATE SERVER {{}} FOREIGN DATA WRAPPER postgres_fdw OPTIONS (fetch_size '{FETCH_ROWS}',

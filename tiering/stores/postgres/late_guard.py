@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 import tiering.sql
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.model.table_time import time_axis
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     column_list,
@@ -156,7 +157,7 @@ def multirange(ranges: Collection[Bounds]) -> sql.Composed:
 
 def _change_moved_ranges(connection: Connection, dataset: str, operator: str, ranges: Collection[Bounds]) -> None:
     """Add ranges to the moved ones (`+`) or subtract them (`-`)."""
-    take_advisory_lock(connection, f"tiering.moved.{dataset}")
+    take_advisory_lock(connection, Lock.MOVED_RANGES.format(dataset))
     function = _moved_function(dataset)
     exists = fetch_value(connection, "SELECT to_regprocedure(%s) IS NOT NULL", (function.as_string(connection),))
     select = sql.SQL("SELECT ({0} {1} {2})::text, {0}::text")

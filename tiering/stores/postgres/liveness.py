@@ -22,6 +22,7 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import cursor as Cursor
 from typing_extensions import override
 
+from tiering.stores.fence import WriteFence
 from tiering.stores.postgres.server_watchdog import ServerWatchdog
 
 log = logging.getLogger(__name__)
@@ -67,6 +68,7 @@ class PingedConnection(Connection):
         self._watchdog: ServerWatchdog | None = None
         self._is_copying = False
         self._holds_session = False
+        self.fence = WriteFence()
         self._reset_limit()
 
     def start_pings(self, watchdog: ServerWatchdog) -> None:
@@ -77,6 +79,8 @@ class PingedConnection(Connection):
 
     @override
     def commit(self) -> None:
+        if self.fence.watches_writes and self._has_written():
+            self.fence.admit_write()
         with self._ping_lock:
             self._reset_limit()
             super().commit()
@@ -93,6 +97,13 @@ class PingedConnection(Connection):
             super().close()
             if self._watchdog:
                 self._watchdog.close()
+
+    def _has_written(self) -> bool:
+        if self.readonly or self.get_transaction_status() != TRANSACTION_STATUS_INTRANS:
+            return False
+        with self.cursor() as cursor:
+            cursor.execute("SELECT WHERE pg_current_xact_id_if_assigned() IS NOT NULL")
+            return bool(cursor.rowcount)
 
     def _reset_limit(self) -> None:
         self._limit_seconds = SILENCE_SECONDS

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
 from tiering import errors
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.postgres.connection import Postgres, execute, fetch, map_errors, take_advisory_lock
 
 REMOVAL_SECONDS_MAX = 300
-_LOCK = "tiering.kept side copy"
 _WAITERS = """SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
               AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"""
 
@@ -23,7 +23,7 @@ def register_side_copy(ledger: Postgres) -> Iterator[Callable[[], bool]]:
     """Make erasures wait for the block. The yielded function returns whether one does, or raises StoreUnavailable."""
     with closing(ledger.connect("keep a side copy")) as connection, map_errors("keep", "a side copy"):
         connection.autocommit = True
-        execute(connection, "SELECT pg_advisory_lock_shared(hashtextextended(%s, 0))", (_LOCK,))
+        execute(connection, "SELECT pg_advisory_lock_shared(hashtextextended(%s, 0))", (Lock.SIDE_COPY,))
         yield lambda: bool(fetch(connection, _WAITERS))
 
 
@@ -31,7 +31,7 @@ def end_kept_side_copies(ledger: Postgres) -> None:
     """Have every kept side copy removed, and wait for that. Raises LeaseHeld."""
     try:
         with ledger.transaction("remove", "side copies", lock_timeout_ms=REMOVAL_SECONDS_MAX * 1000) as connection:
-            take_advisory_lock(connection, _LOCK)
+            take_advisory_lock(connection, Lock.SIDE_COPY)
     except errors.CommitConflict as exc:
         hint = "End the process `tiering.repair.keeper` on the machine of that repair, and try again."
         raise errors.LeaseHeld("remove", "the side copy of a repair", "its keeper does not answer", hint) from exc

@@ -22,11 +22,12 @@ from pymongo.errors import BulkWriteError
 
 from tiering import errors
 from tiering.model.recovery import Beat
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import is_duplicate_id, map_errors
 from tiering.stores.ports import ObjectStore
-from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.stores.postgres.connection import Postgres, execute, fetch, take_advisory_lock
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
 COLLECTION = "tiering_heartbeat"
@@ -85,7 +86,7 @@ class PostgresBeats:
         """Create the table if it does not exist."""
         with self.database.transaction("prepare heartbeat", self.name) as connection:
             # `tiering install` also creates the schema, and concurrent CREATEs conflict in the system catalog.
-            execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
+            take_advisory_lock(connection, Lock.INSTALL)
             execute(connection, _TABLE)
 
     def append(self, beats: Sequence[Beat]) -> None:

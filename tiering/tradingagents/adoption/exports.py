@@ -15,6 +15,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.ingest import NOT_SAME, DocumentMatch, JsonText, map_file_errors, open_decompressed
+from tiering.lifecycle import Operation, begin_operation
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
 from tiering.stores.temporary import temporary_directory
@@ -24,7 +25,6 @@ from tiering.tradingagents.adoption.plan.routes import DATASET_OF
 from tiering.tradingagents.adoption.plan.values import parse_export_times
 from tiering.tradingagents.adoption.reading import Progress, open_reader
 from tiering.tradingagents.adoption.state import user_ids
-from tiering.tradingagents.adoption.stores import ledger
 from tiering.tradingagents.adoption.stores.exported import ExportedCollections, decode_extended_json
 from tiering.tradingagents.adoption.sync import READ_ONLY, Result, sync
 
@@ -106,7 +106,7 @@ def load_export(stores: Stores, exported: ExportedCollections, on_conflict: str,
     Raises:
         PermanentError: there are conflicts and `on_conflict` is "refuse". Nothing is loaded.
     """
-    with ledger.lock_migration(stores):
+    with begin_operation(stores, Operation.ADOPT):
         reader = open_reader(exported, progress)
         reader = replace(reader, names={**user_ids(stores), **reader.names}, is_partial=True)
         if on_conflict == "refuse":

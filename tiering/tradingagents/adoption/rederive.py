@@ -16,8 +16,8 @@ from tiering.deletion import DocumentCondition
 from tiering.deletion import api as deletion
 from tiering.deletion.plan import Deleted, SelectedKeys, Span
 from tiering.errors import HeldError
-from tiering.ingest import NOT_SAME, invalidate_on_exit, read_digests
-from tiering.lifecycle.compliance import require_current_holds
+from tiering.ingest import NOT_SAME, read_digests
+from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, Form
 from tiering.query import quote_identifier, quote_literal
@@ -135,10 +135,8 @@ def _find_documents(condition: DocumentCondition, ids: set[bytes], span: Span | 
 def _delete_positions(stores: Stores, suspects: Suspects, is_dry: bool) -> Deleted:
     count = ledger.wrong_positions(stores, suspects, removes=False)
     if count and not is_dry:
-        require_current_holds(stores, "delete", "adopt")
-        if stores.ledger.holds(POSITIONS):
-            raise HeldError("delete from", POSITIONS, "it is under legal hold", "Lift it: `tiering hold lift`.")
-        with invalidate_on_exit(stores, require_dataset(stores, POSITIONS)) as changed_keys:
-            changed_keys.add_unknown()
+        with begin_operation(stores, Operation.DELETE, "adopt", [require_dataset(stores, POSITIONS)]):
+            if stores.ledger.holds(POSITIONS):
+                raise HeldError("delete from", POSITIONS, "it is under legal hold", "Lift it: `tiering hold lift`.")
             count = ledger.wrong_positions(stores, suspects, removes=True)
     return Deleted(POSITIONS, count, ())

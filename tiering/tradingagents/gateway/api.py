@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tiering import errors
+from tiering.lifecycle import Operation, begin_operation
 from tiering.policy.gateway import HotWindow, parse_gateway
 from tiering.policy.reader import suggest_name
 from tiering.policy.spans import LATEST, subtract_span
@@ -35,7 +36,6 @@ from tiering.tradingagents.gateway.stores.state import (
 from tiering.tradingagents.gateway.traffic import RunningCommands
 from tiering.tradingagents.gateway.trim_proposals import propose_stubs
 from tiering.tradingagents.gateway.window_check import is_not_yet_created, window_problem
-from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.stubs.compare import compare_collection, find_mismatches, require_matching
 from tiering.tradingagents.stubs.plan.manifest import manifest_of
@@ -126,7 +126,7 @@ def trim(
         _require_gateway(server)
         if starts:
             originals.install()
-        with lock_originals(stores, LOCK_WAIT_SECONDS):
+        with begin_operation(stores, Operation.TRIM, wait_seconds=LOCK_WAIT_SECONDS):
             state = GatewayState(server)
 
             # A killed run may have left proposals that the gateway is still carrying out.
@@ -162,7 +162,10 @@ def recall_all(
         PermanentError: a recall failed. What is back stays back, so the call can be repeated.
     """
     originals = Originals(stores)
-    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
+    with (
+        closing(UpstreamServer(settings.platform_url, APPLICATION)) as server,
+        begin_operation(stores, Operation.RECALL),
+    ):
         state = GatewayState(server)
         results = []
         _drain_requests(server, originals, settings, lambda: None)
@@ -223,7 +226,10 @@ def rebuild(
     """Rebuild the stubs of those of these collections, or of all, that are refused. Raises like `StubRebuild.run`."""
     windows = windows_of(settings)
     originals = Originals(stores)
-    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
+    with (
+        closing(UpstreamServer(settings.platform_url, APPLICATION)) as server,
+        begin_operation(stores, Operation.RECALL),
+    ):
         mismatches = find_mismatches(ServerStubs(server), StubRecord(stores.warm).identities())
         names = _select_collections("rebuild the stubs of", names, sorted({*windows, *mismatches}))
         state = GatewayState(server)

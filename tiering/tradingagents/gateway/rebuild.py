@@ -60,7 +60,7 @@ class RebuildResult:
 
 @dataclass
 class StubRebuild:
-    """The rebuild of one collection. The caller holds `lock_originals`. Without a window, documents are put back."""
+    """The rebuild of one collection. The caller holds `Lock.ADOPT`. Without a window, documents are put back."""
 
     server: UpstreamServer
     originals: Originals

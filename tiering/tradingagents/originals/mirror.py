@@ -101,7 +101,7 @@ def uuids_of(shapes: Iterable[CollectionShape], database: str | None = None) -> 
 
 @dataclass
 class OriginalsMirror:
-    """One pass over a server. It can be killed and repeated. Unless `is_dry`, the caller holds `lock_originals`.
+    """One pass over a server. It can be killed and repeated. Unless `is_dry`, the caller holds `Lock.ADOPT`.
 
     Attributes:
         copies: namespaces that may be copies of a trimmed collection. Markers alone do not make them trimmed.

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from tiering import errors
+from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.compliance import read_registry
 from tiering.policy.spans import EPOCH
 from tiering.query import BoundFilter
@@ -15,7 +16,6 @@ from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
 from tiering.stores.scratch_database import scratch_database
 from tiering.tradingagents.originals import table
-from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.mirror import CATALOG, load_index, read_catalog, uuids_of
 from tiering.tradingagents.originals.plan import DELETED, WITHHELD, batch_by_size, digest_of, size_of
 from tiering.tradingagents.originals.retention import require_unexpired
@@ -66,7 +66,7 @@ def restore(
         SettingsError: the backup key is needed and not set.
         VerificationError: a collection does not contain exactly what was written.
     """
-    with lock_originals(store.stores), scratch_database(store.stores.scratch_dir) as scratch:
+    with begin_operation(store.stores, Operation.ADOPT), scratch_database(store.stores.scratch_dir) as scratch:
         index = VersionIndex(scratch)
         shapes = read_catalog(store, index, now)
         dropped = _load_index_at(store, index, at, now) - shapes.keys() if at else set()

@@ -52,7 +52,7 @@ class _SupersededRow(NamedTuple):
 def expire_superseded(store: Originals, server: SourceServer, span: Span, now: datetime) -> int:
     """Delete and count a time range's versions that were superseded before every backup and that no stub names.
 
-    The caller holds `lock_originals`, so no trim creates a stub meanwhile. Raises like `deletion.delete`.
+    The caller holds `Lock.ADOPT`, so no trim creates a stub meanwhile. Raises like `deletion.delete`.
     """
     stores = store.stores
     dataset = store.dataset
@@ -126,7 +126,7 @@ def _without_named(
 
 
 def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
-    """Delete and count the vault's objects that no row has named for `kept_for`. The caller holds `lock_originals`.
+    """Delete and count the vault's objects that no row has named for `kept_for`. The caller holds `Lock.ADOPT`.
 
     `kept_for` is the retention of backups, because a restored database names the objects of its time.
     """

@@ -46,7 +46,7 @@ def has_originals(policies: Policies) -> bool:
 
 
 class Originals:
-    """The store of originals. Thread-safe. Reads raise like `query`, and writes need `lock_originals`.
+    """The store of originals. Thread-safe. Reads raise like `query`, and writes need `Lock.ADOPT`.
 
     Raises:
         BadArgument: the policy lacks the dataset.

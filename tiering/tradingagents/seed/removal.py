@@ -19,9 +19,8 @@ from tiering import errors
 from tiering.deletion import api as deletion
 from tiering.deletion import build_condition, row_hash
 from tiering.deletion.plan import SelectedKeys, Span
+from tiering.lifecycle import Operation, begin_operation, lock_dataset_holds
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import invalidate_cache, lock_dataset_holds
-from tiering.lifecycle.compliance import require_current_holds
 from tiering.model import Dataset, Form
 from tiering.query import quote_identifier
 from tiering.stores.bson.columns import MD5_COLUMN
@@ -77,7 +76,6 @@ def remove_samples(
         except errors.TieringError as exc:
             removals.append(SeedRemoval(name, 0, str(exc)))
         progress(name, removals[-1].rows)
-    invalidate_cache(stores)
     return removals
 
 
@@ -87,13 +85,13 @@ def _remove_from_dataset(
     if any(api.compute_checksum(dataset, record) != record.checksum for record in records):
         cause = "the generator no longer gives the rows that were written, so they cannot be recognized"
         raise errors.PermanentError(OPERATION, dataset.name, cause, _BY_HAND)
-    require_current_holds(stores, "delete", actor)
-    if dataset.name in users.STATE_TABLES:
-        count = _remove_state_rows(stores, dataset, records)
-    elif dataset.form is Form.FILES:
-        count = sum(_remove_files(stores, dataset, record) for record in records)
-    else:
-        count = _remove_tiered_rows(stores, dataset, records, now, actor)
+    with begin_operation(stores, Operation.DELETE, actor, [dataset]):
+        if dataset.name in users.STATE_TABLES:
+            count = _remove_state_rows(stores, dataset, records)
+        elif dataset.form is Form.FILES:
+            count = sum(_remove_files(stores, dataset, record) for record in records)
+        else:
+            count = _remove_tiered_rows(stores, dataset, records, now, actor)
     return count
 
 

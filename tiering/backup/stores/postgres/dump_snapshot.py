@@ -20,8 +20,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.backup.plan.dumps import BATCH_PARENT_PREFIX, DumpedDatabase, DumpedExtension
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.survey import read_ledger_state
-from tiering.stores.ledger.units import STEP_GATE
 from tiering.stores.postgres.connection import Postgres, execute, fetch, take_advisory_lock
 
 LOCK_WAIT_SECONDS = 60
@@ -122,7 +122,7 @@ def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
         for attempt in range(ATTEMPTS):
             # A backlog of moves can rename tables for days. After one lost race, new steps wait at the gate.
             if attempt == 1:
-                take_advisory_lock(gate.enter_context(ledger.transaction("back up", ledger.name)), STEP_GATE)
+                take_advisory_lock(gate.enter_context(ledger.transaction("back up", ledger.name)), Lock.STEP_GATE)
             time.sleep(attempt * PAUSE_SECONDS)
             with ExitStack() as transactions:
                 with ledger.transaction("back up", ledger.name, read_only=True) as connection:

@@ -30,6 +30,7 @@ from alembic.config import Config
 from psycopg2.extensions import connection as Connection
 
 from tiering.sql import LEDGER_VERSION, read
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.version import read_version, require_known_version
 from tiering.stores.postgres.connection import Postgres, execute, fetch, map_errors
 from tiering.stores.postgres.liveness import SILENCE_SECONDS, limit_blocking
@@ -66,7 +67,7 @@ def upgrade(database: Postgres, *, repair: bool = False) -> None:
         with connection:
             execute(connection, "SET idle_session_timeout = %s", (f"{SILENCE_SECONDS}s",))
         # A session lock, since `read_version` may roll back. It ends with the connection.
-        execute(connection, "SELECT pg_advisory_lock(hashtextextended('tiering.install', 0))")
+        execute(connection, "SELECT pg_advisory_lock(hashtextextended(%s, 0))", (Lock.INSTALL,))
         version = read_version(connection)
         connection.rollback()
         require_known_version(version)

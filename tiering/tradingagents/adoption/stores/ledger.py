@@ -9,18 +9,15 @@ from datetime import datetime
 from typing import Any
 
 from tiering.errors import PermanentError
+from tiering.lifecycle import Operation, begin_operation
 from tiering.stores.ledger.adopted import delete_adopted_value
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
 from tiering.tradingagents.adoption.plan.databases import DatabaseRole, DatabaseRoles
 from tiering.tradingagents.adoption.stores.mongo import Watermark
-from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.stores.ledger import ALL, put_value, read_value
 
 SUBJECT = "the platform's database"
-
-lock_migration = lock_originals
-"""The migration lock, which admits one writer at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +49,7 @@ def lock_for_writing(stores: Stores) -> Iterator[None]:
         LeaseHeld: another process holds the lock.
         PermanentError: the switchover is done.
     """
-    with lock_migration(stores):
+    with begin_operation(stores, Operation.ADOPT):
         if cutover := read_cutover(stores):
             hint = "The datasets are now newer than the platform. `tiering adopt back` undoes the switchover."
             raise PermanentError("adopt", SUBJECT, f"already switched over at {cutover.at.isoformat()}", hint)

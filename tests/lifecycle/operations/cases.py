@@ -1,0 +1,194 @@
+"""For each operation: how a user gets to run it, what it changes, and what must refuse it.
+
+The expectations are written from the manual. They are not derived from the declarations that they test.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+
+from tests.deletion.notes import COLD, DOCUMENTS, HOT, OLDER, TABLE, TODAY, WARM, time_of, unit_of
+from tests.deletion.tiered_notes import DUE, PEOPLE
+from tests.erasure.erasure_steps import request_for
+from tests.lifecycle.operations.sites import AGES
+from tests.support.setups.gateway import APP, BARS, NOW
+from tiering import errors
+from tiering.deletion.undo import list_deletes, undo_deletes
+from tiering.erasure.api import finish_regions, reapply_erasures
+from tiering.lifecycle import Operation
+from tiering.lifecycle.compliance.compliance_records import add_compliance_records
+from tiering.lifecycle.integrity.marks import declare_divergence
+from tiering.model.repair import RepairRequest
+from tiering.repair.api import Repair
+from tiering.repair.tables import TableComparison
+
+HOLD, ERASURE, DIVERGENCE, COPY = "a hold", "an open erasure", "diverged stores", "a staging copy"
+CHANGES = frozenset({DIVERGENCE, COPY})
+DESTROYS = CHANGES | {HOLD}
+RESTORES = CHANGES | {ERASURE}
+
+
+@dataclass(frozen=True)
+class Case:
+    """One run of an operation.
+
+    Attributes:
+        run: the words of a command, or a function of the site. Its errors are read as those of a command.
+        refused_by: the conditions under which it must change nothing.
+        changes: the answers of `site.read()` that differ afterwards; None for a row that is gone.
+        is_readable: whether queries work before it has run.
+    """
+
+    run: tuple | Callable
+    refused_by: frozenset
+    changes: dict = field(default_factory=dict)
+    prepare: Callable = lambda site: None
+    is_platform: bool = False
+    is_readable: bool = True
+
+    def apply(self, site):
+        """Run it, and return the name of its error; empty if it has succeeded."""
+        if callable(self.run):
+            try:
+                self.run(site)
+            except errors.TieringError as exc:
+                return type(exc).__name__
+            return ""
+        result = site.tiering(*self.run, "--json")
+        return result.json.get("error", {"type": f"exit code {result.code}"})["type"] if result.code else ""
+
+
+def notes(ages, note, people=PEOPLE, dataset=TABLE):
+    changes = {}
+    for age in ages:
+        changes |= {(dataset, person, age): note for person in people}
+    return changes
+
+
+def shorten_retention(site):
+    site.edit_policy("retention: 1000y", "retention: 40d")
+
+
+def expire_and_regret(site):
+    shorten_retention(site)
+    site.ok("run", "expire", "--dataset", TABLE, "--at", TODAY)
+    site.edit_policy("retention: 40d", "retention: 1000y")
+
+
+def correct_a_cold_row(site):
+    site.write(TABLE, COLD, ["anna"], "corrected")
+
+
+def merge_a_correction(site):
+    correct_a_cold_row(site)
+    site.move(TABLE, "merge", at=TODAY)
+
+
+def delete_an_object(site):
+    site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=site.lake_keys(f"lake/{TABLE}/")[0])
+
+
+def split_a_document(site):
+    with site.mongo() as database:
+        database[DOCUMENTS].insert_one({"_id": f"anna {COLD}", "person": "anna", "ts": time_of(COLD)})
+
+
+def withhold_a_row(site):
+    site.write(TABLE, DUE, ["anna"], "bad")
+    site.move(TABLE, "hot-to-warm", at=TODAY)
+    site.sql("ALTER TABLE visits ADD CHECK (note <> 'bad')")
+    assert site.tiering("untier", TABLE, "--from", time_of(DUE), "--to", time_of(DUE - 0.1), "--at", TODAY).code == 1
+
+
+def repair_from_side_copy(site):
+    """The side copy is a database from before tiering, with notes that production has lost."""
+    with site.stores() as stores:
+        comparison = TableComparison(stores, site.side, RepairRequest("public.visits", TODAY), [], TODAY, TODAY)
+        comparison.compare()
+        Repair(comparison).apply(TODAY, "test")
+
+
+def record_lost_erasure(site):
+    with site.stores() as stores:
+        add_compliance_records(stores, [request_for("bert")])
+
+
+def diverge(site):
+    with site.stores() as stores:
+        declare_divergence(stores, "a restore")
+
+
+def with_stores(function):
+    def run(site):
+        with site.stores() as stores:
+            function(stores, TODAY, "test")
+
+    return run
+
+
+def undo_deletes_of_table(site):
+    with site.stores() as stores:
+        dataset = stores.policies.dataset(TABLE)
+        undo_deletes(stores, dataset, list_deletes(stores, dataset), TODAY, "test", "a mistake")
+
+
+def trim(site):
+    site.ok(*TRIM)
+
+
+AT = ("--at", TODAY)
+DELETE_BERT = ("delete", TABLE, "--where", "person = 'bert'", *AT)
+WITHOUT_BERT = notes(AGES, None, ["bert"]) | notes(AGES, None, ["bert"], DOCUMENTS)
+TRIM = ("gateway", "trim", f"{APP}.{BARS}", "--unprotected", "--at", NOW)
+LATER = datetime.now(UTC) + timedelta(days=3)
+
+CASES = {
+    Operation.MOVE: Case(("run", "merge", "--dataset", TABLE, *AT), CHANGES, {}, correct_a_cold_row),
+    Operation.EXPIRE: Case(
+        ("run", "expire", "--dataset", TABLE, *AT), DESTROYS, notes([OLDER], None), shorten_retention
+    ),
+    Operation.COMPACT: Case(("compact", "--dataset", TABLE), CHANGES),
+    Operation.SCRUB: Case(("scrub",), CHANGES, {}, delete_an_object, is_readable=False),
+    Operation.SWEEP: Case(("sweep", "--at", LATER), DESTROYS),
+    Operation.SHRINK: Case(("shrink", TABLE, "--apply"), CHANGES),
+    Operation.DELETE: Case(DELETE_BERT, DESTROYS, notes(AGES, None, ["bert"])),
+    Operation.CONVERT: Case(
+        ("convert", TABLE, "--set", "note=upper(note)", *AT), DESTROYS, notes([WARM, COLD, OLDER], "FIRST")
+    ),
+    Operation.DISCARD: Case(
+        ("discard", TABLE, "--reason", "unused", *AT),
+        DESTROYS,
+        notes([WARM, COLD, OLDER], None),
+        lambda site: site.sql("DROP TABLE visits CASCADE"),
+    ),
+    Operation.RESOLVE: Case(
+        ("conflicts", DOCUMENTS, "--combine"), CHANGES, notes([COLD], "first", ["anna"], DOCUMENTS), split_a_document
+    ),
+    Operation.UNTIER: Case(("untier", TABLE, *AT), CHANGES),
+    Operation.RESUME_TIERING: Case(
+        ("untier", TABLE, "--resume-tiering", *AT), frozenset(), {}, lambda site: site.ok("untier", TABLE, *AT)
+    ),
+    Operation.CHANGE_WITHHELD: Case(
+        ("withheld", TABLE, "--where", "true", "--set", "note = 'good'", *AT),
+        DESTROYS,
+        notes([DUE], "good", ["anna"]),
+        withhold_a_row,
+    ),
+    Operation.UNDO_MOVE: Case(("undo", unit_of(TABLE, COLD), *AT), RESTORES, {}, merge_a_correction),
+    Operation.UNDO_EXPIRY: Case(
+        ("undo", TABLE, "--expired", *AT), RESTORES, notes([OLDER], "first"), expire_and_regret
+    ),
+    Operation.UNDO_DELETE: Case(
+        undo_deletes_of_table, RESTORES, notes(AGES, "first", ["bert"]), lambda site: site.ok(*DELETE_BERT)
+    ),
+    Operation.REPAIR: Case(repair_from_side_copy, RESTORES, notes([HOT + 1], "first")),
+    Operation.ERASE: Case(("erase", "--user", "bert", "--reason", "a request", *AT), DESTROYS, WITHOUT_BERT),
+    Operation.FINISH_ERASURES: Case(with_stores(finish_regions), CHANGES),
+    Operation.REAPPLY_ERASURES: Case(
+        with_stores(reapply_erasures), frozenset({HOLD, COPY}), WITHOUT_BERT, record_lost_erasure
+    ),
+    Operation.RECONCILE: Case(("reconcile", *AT), frozenset({COPY}), {}, diverge, is_readable=False),
+    Operation.ADOPT: Case(("adopt", "copy"), frozenset({COPY}), {"adopted": 30}, is_platform=True),
+    Operation.TRIM: Case(TRIM, CHANGES, {"trimmed": 13}, is_platform=True),
+    Operation.RECALL: Case(("gateway", "recall"), frozenset({COPY}), {"trimmed": 0}, trim, is_platform=True),
+}

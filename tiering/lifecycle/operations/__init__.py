@@ -1,0 +1,1 @@
+"""The one way to begin an operation that changes rows: declarations.py says what each needs, and entry.py does it."""

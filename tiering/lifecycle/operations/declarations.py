@@ -1,0 +1,93 @@
+"""What each operation that changes rows needs before it begins, and what follows its writes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, Flag, auto
+
+from tiering.stores.advisory_locks import Lock
+
+
+class Before(Flag):
+    """The checks. Those that a concurrent change could outdate, such as a unit's holds, are repeated in each commit."""
+
+    NOTHING = 0
+    OWNER = auto()
+    """This database owns the stores, and is not a staging copy."""
+    RECONCILED = auto()
+    """`OWNER`, and no store was restored or failed over. The datasets' databases must be reachable."""
+    RECONCILED_LAKE = auto()
+    """The same, but only the lake must be reachable."""
+    HOLDS = auto()
+    """Both of those, and the ledger has every legal hold that was recorded."""
+    DEFINITION = auto()
+    """The policy defines the datasets as it did when their rows moved."""
+    OWN_DEFINITION = auto()
+    """The same, but another dataset may have rows of the same table: returning them is the remedy for that."""
+    NO_ERASURE = auto()
+    """If a dataset has a `subject`: no erasure is running or unfinished, and none can begin."""
+
+
+class After(Flag):
+    """What follows if anything was written, also after an error. Registered catalogs follow every operation."""
+
+    NOTHING = 0
+    CACHE = auto()
+    """Invalidate the clients' cache, because queries have other results."""
+    MARKS = auto()
+    """Write a high-water mark, so that a restore of any store to before the change is noticed."""
+
+
+@dataclass(frozen=True, eq=False)
+class Declaration:
+    """`verb` is for errors. `audit` is the action that the operation records in the transaction of its change."""
+
+    verb: str
+    lock: Lock | None
+    before: Before
+    after: After
+    audit: str = ""
+
+
+_DESTROYS = Before.HOLDS | Before.DEFINITION
+_RESTORES = Before.RECONCILED | Before.DEFINITION | Before.NO_ERASURE
+_RETURNS = Before.RECONCILED | Before.OWN_DEFINITION
+_NEW_ANSWERS = After.CACHE | After.MARKS
+
+
+class Operation(Declaration, Enum):
+    """The operations. tests/lifecycle/operations/ runs each against every condition, and lists each one's commands."""
+
+    # A move has a lease instead of a lock, and steps.py makes cheaper checks and its marks once for a group.
+    MOVE = "move", None, Before.NOTHING, After.NOTHING
+    EXPIRE = "expire", None, Before.HOLDS, After.CACHE, "expire"
+    COMPACT = "compact", None, Before.RECONCILED_LAKE | Before.DEFINITION, After.MARKS, "join-files"
+    SCRUB = "scrub", None, Before.RECONCILED_LAKE, After.NOTHING, "repair-object"
+    SWEEP = "sweep", None, Before.HOLDS, After.NOTHING, "reclaim"
+    SHRINK = "shrink", Lock.SHRINK, Before.RECONCILED | Before.DEFINITION, After.NOTHING, "shrink"
+
+    DELETE = "delete from", None, _DESTROYS, _NEW_ANSWERS, "delete"
+    CONVERT = "convert", Lock.CONVERT, _DESTROYS, _NEW_ANSWERS, "convert"
+    DISCARD = "discard", Lock.DISCARD, _DESTROYS, _NEW_ANSWERS, "discard"
+    RESOLVE = "resolve conflicts of", Lock.RESOLVE, _RETURNS, _NEW_ANSWERS, "resolve-conflict"
+
+    # An untier invalidates the cache only where a foreign key changes the returning rows.
+    UNTIER = "untier", Lock.UNTIER, _RETURNS, After.MARKS, "untier"
+    RESUME_TIERING = "resume tiering of", Lock.UNTIER, Before.OWN_DEFINITION, After.NOTHING, "resume-tiering"
+    CHANGE_WITHHELD = "change withheld rows of", Lock.UNTIER, _RETURNS | Before.HOLDS, _NEW_ANSWERS, "correct-withheld"
+
+    UNDO_MOVE = "undo", None, _RESTORES, After.MARKS, "undo"
+    UNDO_EXPIRY = "undo", None, _RESTORES, _NEW_ANSWERS, "undo"
+    UNDO_DELETE = "undo", None, _RESTORES, _NEW_ANSWERS, "undo"
+    REPAIR = "repair", Lock.REPAIR, _RESTORES, _NEW_ANSWERS, "repair"
+
+    ERASE = "erase", Lock.ERASE, Before.HOLDS, _NEW_ANSWERS, "erase"
+    FINISH_ERASURES = "finish erasures in", Lock.ERASE, Before.HOLDS, After.NOTHING
+    # These two run while the stores diverge. The commit that ends a reconciliation needs the cache and marks first.
+    REAPPLY_ERASURES = "reapply erasures to", Lock.ERASE, Before.NOTHING, After.NOTHING, "erase"
+    RECONCILE = "reconcile", Lock.RECONCILE, Before.NOTHING, After.NOTHING, "reconcile"
+
+    # Each batch of an adoption invalidates its own keys.
+    ADOPT = "adopt into", Lock.ADOPT, Before.NOTHING, After.NOTHING
+    TRIM = "trim into", Lock.ADOPT, Before.RECONCILED, After.NOTHING
+    RECALL = "recall from", Lock.ADOPT, Before.OWNER, After.NOTHING

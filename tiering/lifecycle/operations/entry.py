@@ -1,0 +1,111 @@
+"""Run an operation as it is declared: take its locks, make its checks, fence its writes, and follow them up."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+
+from tiering import errors
+from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.compliance.holds import require_current_holds
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake.registrations import follow_lake
+from tiering.lifecycle.operations.declarations import After, Before, Operation
+from tiering.lifecycle.plan.marks import LAKE
+from tiering.model import Dataset
+from tiering.stores.advisory_locks import Lock
+from tiering.stores.fence import RunningOperation
+from tiering.stores.ledger.trash import has_open_erasure
+from tiering.stores.opening import Stores
+
+log = logging.getLogger(__name__)
+
+
+@contextmanager
+def begin_operation(
+    stores: Stores,
+    operation: Operation,
+    actor: str = "",
+    datasets: Sequence[Dataset] = (),
+    *,
+    dry_run: bool = False,
+    wait_seconds: float = 0,
+) -> Iterator[None]:
+    """Run the body as an operation on datasets, of which the first names the lock. Operations can be nested.
+
+    A dry run only warns of diverged stores. `wait_seconds` is how much longer a taken lock is waited for.
+
+    Raises:
+        LeaseHeld: another process has one of the locks.
+        NotOwner, NotReconciled, PolicyError, HeldError: a check of `Before` failed. Nothing was changed.
+        StoreUnavailable: from any write in the body, once a lock was lost.
+    """
+    running = RunningOperation(operation.verb, datasets[0].name if datasets else "the stores")
+    needs = frozenset[str]().union(*(marks.stores_of(stores, dataset) for dataset in datasets))
+    keys = [operation.lock.format(running.subject)] if operation.lock else []
+    blocks_erasures = Before.NO_ERASURE in operation.before and any(dataset.subject for dataset in datasets)
+    if blocks_erasures:
+        keys.append(Lock.ERASE)
+    running.watches_writes = bool(keys or operation.after)
+
+    try:
+        with ExitStack() as held:
+            for key in keys:
+                lock = stores.warm.hold_session_lock(key, running.name, running.subject, wait_seconds)
+                running.lock_checks.append(held.enter_context(lock))
+            if dry_run:
+                marks.warn_if_diverged(stores)
+            else:
+                _require_stores(stores, operation, actor, needs)
+            _require_datasets(stores, operation, datasets, blocks_erasures=blocks_erasures)
+            log.debug("began operation=%s subject=%s", operation.name, running.subject)
+            stores.warm.fence.running.append(running)
+            held.callback(stores.warm.fence.running.remove, running)
+            yield
+        if running.lost_lock:  # the body has taken the error for that of one unit, and has gone on
+            raise running.lost_lock
+    except BaseException:
+        try:
+            _follow_up(stores, operation, running, frozenset())
+        except errors.TieringError as exc:  # it would hide the error that stopped the operation
+            log.warning("%s", exc)
+        raise
+    _follow_up(stores, operation, running, needs)
+
+
+def _require_stores(stores: Stores, operation: Operation, actor: str, needs: frozenset[str]) -> None:
+    # Each check includes the later ones.
+    if Before.HOLDS in operation.before:
+        require_current_holds(stores, operation.verb, actor, needs)
+    elif Before.RECONCILED in operation.before:
+        marks.require_reconciled(stores, operation.verb, needs)
+    elif Before.RECONCILED_LAKE in operation.before:
+        marks.require_reconciled(stores, operation.verb, [LAKE])
+    elif Before.OWNER in operation.before:
+        stores.ownership.require(operation.verb, [LAKE])
+
+
+def _require_datasets(
+    stores: Stores, operation: Operation, datasets: Sequence[Dataset], *, blocks_erasures: bool
+) -> None:
+    if operation.before & (Before.DEFINITION | Before.OWN_DEFINITION):
+        for dataset in datasets:
+            require_definition(stores, dataset, is_untier=Before.OWN_DEFINITION in operation.before)
+    if blocks_erasures:
+        with stores.warm.transaction("list", "erasures", read_only=True) as connection:
+            is_unfinished = has_open_erasure(connection)
+        if is_unfinished:  # it may have cleared a unit, but not yet its trash
+            hint = "Run `tiering erase` for that person again, so that their rows cannot come back."
+            raise errors.HeldError(operation.verb, datasets[0].name, "an erasure is unfinished", hint)
+
+
+def _follow_up(stores: Stores, operation: Operation, running: RunningOperation, needs: frozenset[str]) -> None:
+    """This runs without the locks, so it also follows the writes of an operation that has lost one."""
+    if running.has_written and After.CACHE in operation.after:
+        invalidate_cache(stores)
+    follow_lake(stores, running.lake_tables)
+    if running.has_written and After.MARKS in operation.after:
+        lake_only = Before.RECONCILED_LAKE in operation.before
+        marks.advance_marks(stores, () if lake_only else needs)

@@ -1,0 +1,52 @@
+"""Every PostgreSQL advisory lock that Tiering takes.
+
+The keys are released: processes of two releases must exclude each other during an upgrade, so a key never changes.
+Backups and regions must work without PostgreSQL, and have leases in a bucket (backup/lease.py, regions/lease.py).
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+LEASE_SPACE = 0x7 << 28
+"""The first key of a move's lease, chosen to avoid applications' locks. The second is the move id."""
+
+LAKE_CATALOG_KEY = 0x7469_6572_6C61_6B65
+"""Serialises the creation of the Iceberg catalog's tables. It spells "tierlake"."""
+
+
+class Lock(StrEnum):
+    """The text whose hash is a lock's key. `format` fills in the dataset, the table or the location."""
+
+    # Held for a whole operation, on a connection of their own. A process that holds one takes only later ones, and
+    # leases after all of them. A lock that is taken is refused after two seconds, so these cannot deadlock.
+    RECONCILE = "tiering.reconcile"
+    REPAIR = "tiering.repair"
+    ERASE = "tiering.erase"  # also held by whatever could bring erased rows back
+    ADOPT = "tiering.adopt"  # also held by a backup of the platform's MongoDB, against trims
+    DISCARD = "tiering.discard {}"
+    RESOLVE = "tiering.resolve conflicts of {}"
+    SHRINK = "tiering.shrink"
+    UNTIER = "tiering.untier {}"
+    CONVERT = "tiering.convert {}"
+    STAGE_TABLE = "tiering.fill {}"
+    HEARTBEAT = "tiering.heartbeat"
+    SIDE_COPY = "tiering.kept side copy"  # shared by the keepers of side copies, and awaited by an erasure
+
+    # Held until a transaction ends. PostgreSQL detects their deadlocks, and the transaction is retried.
+    STEP_GATE = "tiering.steps"  # shared by the steps of moves; a logical backup takes it to get its snapshots
+    INSTALL = "tiering.install"
+    LAKE_SERVER = "tiering.tiering_lake"
+    DEFINITION = "tiering.redefine.{}"
+    COLUMNS = "tiering.columns.{}"
+    HOLDS = "tiering.holds"
+    DISK_BUDGET = "tiering.disk_budget"
+    KEPT_RANGES = "tiering.kept.{}"
+    MOVED_RANGES = "tiering.moved.{}"
+    READ_COPIES = "tiering.rehydrate.{}"
+    READ_COPY = "tiering.rehydrate.{}.{}"
+    TRASH_ITEM = "tiering.sweep.{}"
+    PUBLISH = "tiering.publish.{}"
+    EXTERNAL_CATALOG = "tiering.catalog.{}"
+    MARKER = "tiering.marker.{}"  # this and the next are taken by functions in tiering/sql/
+    AUDIT_CHAIN = "tiering.audit_chain"
