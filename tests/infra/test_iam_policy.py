@@ -14,7 +14,7 @@ DELETE = "DeleteObject DeleteObjectVersion"
 # Any other operation needs the action of its own name.
 ACTIONS = {
     "CompleteMultipartUpload": "PutObject",
-    "CopyObject": f"{READ} {WRITE} GetObjectTagging GetObjectVersionTagging",
+    "CopyObject": f"{READ} {WRITE} GetObjectTagging GetObjectVersionTagging GetObjectAnnotation PutObjectAnnotation",
     "CreateMultipartUpload": WRITE,
     "DeleteObject": DELETE,
     "DeleteObjects": DELETE,

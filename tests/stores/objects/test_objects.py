@@ -244,6 +244,12 @@ def test_unsupported_storage_class_has_a_hint(shaky: S3Objects, proxy: FaultyPro
         put(shaky, f"{uuid.uuid4().hex}/x", b"data")
 
 
+def test_a_forbidden_public_endpoint_names_the_internal_one(shaky: S3Objects, proxy: FaultyProxy) -> None:
+    answer = http_answer("400 Bad Request", "PublicEndpointForbidden", "Use a custom domain.")
+    with proxy.fault(Fault(answer=answer)), pytest.raises(errors.PermanentError, match="-internal.aliyuncs.com"):
+        put(shaky, f"{uuid.uuid4().hex}/x", b"data")
+
+
 def test_minio_lock_error_is_recognised(shaky, proxy) -> None:
     error = "<Key>x</Key><VersionId>1</VersionId><Code>InvalidRequest</Code><Message>Object is WORM protected</Message>"
     answer = f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult><Error>{error}</Error></DeleteResult>"

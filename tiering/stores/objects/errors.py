@@ -101,6 +101,8 @@ _HINTS_BY_CAUSE = {
     "TIERING_WITNESS_BUCKET.",
     "InvalidStorageClass": "The store lacks this storage class: remove `storage` from the dataset in the policy file.",
     "DomainForbidden": "The store needs virtual-host addressing: add `?addressing=virtual` to its URL.",
+    "PublicEndpointForbidden": "This account may not use OSS's public endpoint. Run in the bucket's region, with "
+    "https://s3.oss-REGION-internal.aliyuncs.com, or use a region outside the Chinese mainland.",
     "Error when retrieving credentials": "Check the source of the role's or profile's credentials. It will be retried.",
     "CERTIFICATE_VERIFY_FAILED": "If the store has a private CA, add `?ca_file=/path/to/ca.pem` to its URL.",
 }
