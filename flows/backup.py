@@ -1,8 +1,8 @@
 """The backup flows: take and verify backups, expire old ones, and check the WAL and oplog archives.
 
-Each server goes through back up → verify → test restore. If a step fails, the server's later steps do not start, the
-other servers continue, and the run ends as **Failed** and emits `tiering.backup.failed`. A backup that fails
-verification stays in the catalogue with its state.
+Each server is backed up, and its backup is then test-restored or only verified. If a step fails, the server's next step
+does not start, the other servers continue, and the run ends as **Failed** and emits `tiering.backup.failed`. A backup
+that fails verification stays in the catalogue with its state.
 """
 
 from __future__ import annotations
@@ -54,12 +54,14 @@ def backup(
         return conclude_run(BackupResult(f"nothing to back up: the settings name no {store}"), "Skipped")
 
     taken = tasks.backup.take_backup.map(sources, store, kind, now, if_changed, proof)
-    verified = tasks.backup.verify.map(sources, taken, now)
+    verified = []
     restored = []
     if proof:
         # One test restore at a time: each needs a scratch server, and disk space for all of its data.
-        for server, backup_id in zip(sources, verified, strict=True):
+        for server, backup_id in zip(sources, taken, strict=True):
             restored.append(tasks.backup.test_restore(server, backup_id, now, return_state=True))
+    else:
+        verified = list(tasks.backup.verify.map(sources, taken, now))
     return _conclude_backups(store, sources, stages_of(taken), stages_of(verified), stages_of(restored))
 
 

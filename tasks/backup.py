@@ -94,7 +94,7 @@ def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
 @task(name="test-restore backup", task_run_name="test-restore {source}", **ONCE)
 @watch_progress()
 def test_restore(source: str, backup_id: str | None, now: datetime) -> CatalogueEntry | None:
-    """Restore a backup onto a scratch server, and return its updated catalogue entry."""
+    """Restore a backup onto a scratch server, which reads it back too, and return its updated catalogue entry."""
     if backup_id is None:
         return mark_skipped(NO_BACKUP, None)
     steps = _open_steps(now)

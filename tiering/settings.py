@@ -22,6 +22,7 @@ from tiering.config import prefect_api
 from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
+from tiering.model.backup import REREAD_PERCENT
 from tiering.model.buckets import check_endpoint, normalize_location
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 
@@ -85,6 +86,9 @@ class TransferSettings(BaseSettings):
     backup_outage_seconds: int = Field(default=900, ge=0, description="how long they wait for it to come back")
     backup_upload_bytes_per_second: int = Field(default=0, description="the rate limit of each backup; 0: none")
     backup_download_bytes_per_second: int = Field(default=0, description="same, of each verification and restore")
+    backup_reread_percent: float = Field(
+        default=REREAD_PERCENT, ge=0, le=100_000, description="how much of the old chunks is read again each month"
+    )
 
     @field_validator("backup_upload_bytes_per_second", "backup_download_bytes_per_second")
     @classmethod

@@ -105,8 +105,8 @@ def test_if_changed_takes_no_backup_until_something_changes(catalogue: Catalogue
         state = backup(FILES, FULL, if_changed=True, return_state=True)
         assert state.is_completed(), state.message
         assert [entry.state for entry in catalogue.entries()] == [BackupState.PROVEN] * count
-        skipped = [name for name, one in task_runs(state, 5).items() if one["state_name"] == "Skipped"]
-        assert len(skipped) == (3 if count == before else 0)
+        skipped = [name for name, one in task_runs(state, 4).items() if one["state_name"] == "Skipped"]
+        assert len(skipped) == (2 if count == before else 0)
         is_unchanged = (
             state.message == "no backup of application_data taken: nothing has changed since the newest backup"
         )
@@ -126,12 +126,12 @@ def test_the_graph_has_a_chain_for_each_server_and_one_failure_does_not_stop_the
     assert state.is_failed()
     assert (state.message or "").startswith("mongodb/warm: ")
     assert [(entry.backup.source, entry.state) for entry in catalogue.entries()] == [("hot", BackupState.PROVEN)]
-    assert failed_tasks(state, 8) == ["back up mongodb/warm full"]
+    assert failed_tasks(state, 6) == ["back up mongodb/warm full"]
     with get_client(sync_client=True) as client:
         graph = client.request("GET", f"/flow_runs/{state.state_details.flow_run_id}/graph-v2").json()
     nodes = dict(graph["nodes"])
     edges = {(nodes[one["id"]]["label"], node["label"]) for node in nodes.values() for one in node["parents"]}
-    assert {("back up mongodb/hot full", "verify hot"), ("verify hot", "test-restore hot")} <= edges
+    assert ("back up mongodb/hot full", "test-restore hot") in edges
     assert not [edge for edge in edges if "warm" in edge[0] and "hot" in edge[1]]
 
 
@@ -155,8 +155,8 @@ def test_failed_backup_fails_the_run(catalogue: Catalogue, tmp_path: Path) -> No
     assert state.is_failed()
     assert "application_data/main" in (state.message or "")
     assert catalogue.entries() == []
-    assert failed_tasks(state, 5) == ["back up application_data/main full"]
-    assert sorted(one["state_name"] for one in task_runs(state, 5).values()).count("NotReady") == 2
+    assert failed_tasks(state, 4) == ["back up application_data/main full"]
+    assert sorted(one["state_name"] for one in task_runs(state, 4).values()).count("NotReady") == 1
 
 
 @pytest.mark.slow

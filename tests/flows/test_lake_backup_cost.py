@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import tracemalloc
 from contextlib import closing
+from datetime import timedelta
 
 import pytest
 
 import tiering.sql
 from flows.backup import backup as backup_flow
 from tests.backup.lake.small_lake import SmallLake, put_random
-from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.servers.faulty_proxy import CountingProxy
 from tests.support.setups.flow_runs import environment
 from tests.support.setups.postgres_backup import KEY
 from tiering.backup.catalogue import mirror_to_postgres
@@ -19,16 +20,6 @@ from tiering.backup.lake.restore import restore_in_place
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, execute
-
-
-class CountingProxy(FaultyProxy):
-    downloaded_bytes = 0
-
-    def _passing(self, direction, count):
-        if direction == "down":
-            with self._lock:
-                self.downloaded_bytes += count
-        return count
 
 
 @pytest.fixture
@@ -65,11 +56,16 @@ def test_flow_downloads_at_most_a_twentieth_of_an_unchanged_lake(prefect, ledger
         proxy.downloaded_bytes = 0
 
         [entry] = backup_flow(StoreName.LAKE).proven
+        routine_bytes = proxy.downloaded_bytes
+        monkeypatch.setenv("TIERING_BACKUP_REREAD_PERCENT", "100000")  # all within an hour
+        backup_flow(StoreName.LAKE, at=entry.backup.began_at + timedelta(hours=1))
+        reread_bytes = proxy.downloaded_bytes - routine_bytes
 
-    print(f"downloaded {proxy.downloaded_bytes:,} of {lake_bytes:,} bytes")
+    print(f"downloaded {routine_bytes:,} of {lake_bytes:,} bytes")
     assert entry.state is BackupState.PROVEN
     assert entry.backup.size_bytes > lake_bytes
-    assert lake_bytes / 100 < proxy.downloaded_bytes < lake_bytes / 20
+    assert routine_bytes < lake_bytes / 20
+    assert lake_bytes < reread_bytes < 1.1 * lake_bytes
 
 
 def test_record_does_not_grow_with_the_lake(tmp_path):

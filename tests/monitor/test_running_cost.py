@@ -1,4 +1,6 @@
-"""The cost in `tiering plan` includes backups and requests."""
+"""The cost in `tiering plan` includes backups, requests and downloads."""
+
+import re
 
 import pytest
 
@@ -31,3 +33,31 @@ def test_plan_prices_the_backups_and_the_archivers_interval(fresh_settings, tmp_
     with (site.directory / ".env").open("a") as env:
         env.write("TIERING_ARCHIVE_INTERVAL_SECONDS=5\n")
     assert "4.9800" in site.ok("plan", "--at", NOW).out  # 777,600 requests for uploads and 218,400 others
+
+
+INCREMENTAL = """
+prices: {gib_month: {STANDARD: 1024}, download_gib: {backups: 1024}}  # 1 for each MiB
+backup_strategy:
+  postgresql: {full: daily 02:00 UTC, incremental: every 4h, retention: 30d}
+"""
+
+
+def test_doctor_prints_a_line_that_lowers_the_traffic_in_the_plan(fresh_settings, tmp_path):
+    def find_traffic():
+        return [remark for remark in site.tiering("doctor", "--json").json["remarks"] if remark["topic"] == "traffic"]
+
+    def download_cost():
+        return site.ok("plan", "--at", NOW, "--json").json["running_cost"]["downloads"][0]["cost"]
+
+    site = damage.install(without_mongo(fresh_settings), tmp_path, INCREMENTAL, cold_months=1)
+    site.ok("backup", "postgresql", "--no-prove")
+    [(stored_mib,)] = site.sql("SELECT stored_bytes / 2 ^ 20 FROM tiering.backup", database="warm")
+    assert download_cost() == pytest.approx(210 * stored_mib, rel=0.01)
+    assert "downloads: backups and test restores" in site.ok("plan", "--at", NOW).out
+
+    [remark] = find_traffic()
+    line = re.search("`(test_restore: .*?)`", remark["remedy"])[1]
+    damage.set_policy(site, INCREMENTAL.replace("postgresql: {", f"postgresql: {{{line}, "))
+
+    assert download_cost() == pytest.approx((30 + 2 * 30 / 7) * stored_mib, rel=0.02)
+    assert find_traffic() == []

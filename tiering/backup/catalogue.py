@@ -26,7 +26,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import Any
@@ -166,6 +166,12 @@ class Catalogue:
     _held: dict[tuple[StoreName, str], BackupLease] = field(default_factory=dict, init=False, repr=False, compare=False)
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
     _has_warned: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
+
+    def for_one_check(self) -> Catalogue:
+        """Return the same catalogue on `Vault.for_one_check`."""
+        catalogue = replace(self, vault=self.vault.for_one_check())
+        catalogue._read.update(self._read)
+        return catalogue
 
     def publish(self, backup: Backup) -> None:
         """Commit a backup by writing its record, after all its objects have been stored.

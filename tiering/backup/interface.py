@@ -25,7 +25,15 @@ from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import Timelines
 from tiering.backup.vault.encrypted import THREADS, Vault
 from tiering.errors import CorruptCopy, NotFound, PermanentError, TieringError
-from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoredObject, StoreName
+from tiering.model.backup import (
+    REREAD_PERCENT,
+    Backup,
+    BackupKind,
+    BackupState,
+    CatalogueEntry,
+    StoredObject,
+    StoreName,
+)
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.settings import Settings
 
@@ -123,7 +131,8 @@ class StoreBackups(ABC):
         scratch_dir: the parent directory of scratch servers and files; by default the system's temporary directory.
         timeline: the timeline that restores follow; by default the one that the primary was on at the target.
         cluster: the system identifier of the PostgreSQL cluster that restores use; by default it follows the target.
-        reads_all: a check of a lake backup also reads the chunks that passed the check in an earlier backup.
+        reads_all: a check also reads the chunks that passed it in an earlier backup of the lake or of files.
+        reread_percent: otherwise, the share of those chunks that checks read each month.
     """
 
     store: ClassVar[StoreName]
@@ -135,6 +144,7 @@ class StoreBackups(ABC):
     timeline: str = field(default="", kw_only=True)
     cluster: str = field(default="", kw_only=True)
     reads_all: bool = field(default=True, kw_only=True)
+    reread_percent: float = field(default=REREAD_PERCENT, kw_only=True)
 
     @property
     def subject(self) -> str:
@@ -168,6 +178,8 @@ class StoreBackups(ABC):
     @abstractmethod
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Verify a backup by a test restore, and mark it PROVEN.
+
+        This includes every check of `verify`, in the same pass, so that the backup is downloaded once.
 
         Raises:
             TieringError: as `verify`; see `Catalogue.record_check` for the errors that leave the state unchanged.
@@ -284,7 +296,7 @@ def verify_objects(
 ) -> None:
     """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
 
-    If `chunks` is given, the backup's other chunks are not read.
+    If `chunks` is given, the backup's other chunks are not read. Neither is what `Vault.has_checked`.
 
     Raises:
         CorruptCopy: objects are corrupt or missing.
@@ -295,6 +307,8 @@ def verify_objects(
     problems: dict[str, str] = {}
 
     def read_object(stored: StoredObject) -> int:
+        if vault.has_checked(stored):
+            return stored.size_bytes
         try:
             return len(vault.fetch(stored))
         except (CorruptCopy, NotFound) as exc:

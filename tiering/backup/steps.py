@@ -1,4 +1,4 @@
-"""The steps of a backup run: take, verify, test-restore. `tiering backup` runs them in place, and the flow as tasks.
+"""The steps of a backup run: take, then test-restore or only verify. Commands run them in place, and flows as tasks.
 
 Each step reads the clock itself. A restore chooses a snapshot by its date, so the backup of a run that was late or
 retried must not carry the time for which it was scheduled: it has the writes since then.
@@ -20,6 +20,7 @@ from tiering.backup.losses import list_open_losses, record_losses
 from tiering.backup.plan.losses import BASELINES
 from tiering.backup.primary import is_of_another_cluster
 from tiering.backup.sources import sources_to_back_up
+from tiering.backup.verdicts import is_inconclusive
 from tiering.model.backup import CLOCK_AHEAD_MAX, Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.settings import Settings
 
@@ -100,8 +101,21 @@ class BackupSteps:
         self._backups_with(backup).verify(backup, self._now(), progress)
 
     def prove(self, backup: Backup, progress: Progress = no_progress) -> None:
-        """Verify a backup by a test restore."""
-        self._backups_with(backup).prove(backup, self._now(), progress)
+        """Verify a backup by a test restore, which also reads it back. If that cannot run, only read it back."""
+        try:
+            self._backups_with(backup).prove(backup, self._now(), progress)
+        except errors.TieringError as exc:
+            # A machine that lacks a program or disk space must still notice a damaged backup.
+            if is_inconclusive(exc):
+                self._verify_instead(backup, progress)
+            raise
+
+    def _verify_instead(self, backup: Backup, progress: Progress) -> None:
+        try:
+            self.verify(backup, progress)
+        except errors.TieringError as exc:
+            if not is_inconclusive(exc):
+                raise
 
     def prove_newest(self, store: StoreName, kind: BackupKind, source: str) -> Backup | None:
         """Test-restore the newest backup of a kind; return None if it has passed already, or is superseded."""
@@ -116,8 +130,9 @@ class BackupSteps:
             return None
         backup = self.catalogue.read_entry(listed).backup
         if listed.state is BackupState.UPLOADED:
-            self.verify(backup)
-        self.prove(backup)
+            self.prove(backup)
+        else:
+            self._backups_with(backup).prove(backup, self._now())
         return backup
 
     def list_caveats(self, backup: Backup) -> list[str]:
@@ -146,7 +161,8 @@ class BackupSteps:
             log.warning("could not compare %s/%s with its earlier backups: %s", store, source, exc)
 
     def _backups_with(self, backup: Backup) -> StoreBackups:
-        return replace(api.backups_with(self.catalogue, backup, self.settings.scratch_dir), reads_all=self.reads_all)
+        backups = api.backups_with(self.catalogue, backup, self.settings.scratch_dir)
+        return replace(backups, reads_all=self.reads_all, reread_percent=self.settings.backup_reread_percent)
 
     def _now(self) -> datetime:
         now = datetime.now(UTC)

@@ -247,11 +247,12 @@ def _back_up_source(
 ) -> CatalogueEntry:
     with output.progress(f"backing up {store}/{source}") as advance:
         new_backup = steps.take(store, kind, source, advance)
-    with output.progress(f"verifying {new_backup.backup_id}") as advance:
-        steps.verify(new_backup, advance)
     if proof:
         with output.progress(f"test-restoring {new_backup.backup_id}") as advance:
             steps.prove(new_backup, advance)
+    else:
+        with output.progress(f"verifying {new_backup.backup_id}") as advance:
+            steps.verify(new_backup, advance)
     output.notes(steps.list_caveats(new_backup))
     return steps.catalogue.entry(new_backup.backup_id)
 
@@ -280,9 +281,10 @@ def verify(
     for entry in entries:
         with output.progress(f"verifying {entry.backup.backup_id}") as advance:
             try:
-                steps.verify(entry.backup, advance)
                 if proof:
                     steps.prove(entry.backup, advance)
+                else:
+                    steps.verify(entry.backup, advance)
             except (errors.VerificationError, errors.NotFound) as exc:
                 problems.append(exc)
     _update_catalogue_table(settings, catalogue)

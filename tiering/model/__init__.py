@@ -318,12 +318,17 @@ class Prices:
     Attributes:
         gib_month: (tier or storage class, price per GiB and month) pairs.
         put_thousand, get_thousand: price per 1,000 requests to the object store.
+        download_gib: (`lake` or `backups`, price per GiB that leaves its object store) pairs.
+        retrieval_gib, minimum_days: (storage class, fee per GiB read, or least days that are billed) pairs.
     """
 
     gib_month: tuple[tuple[str, float], ...] = ()
     put_thousand: float = 0.0
     get_thousand: float = 0.0
     currency: str = "USD"
+    download_gib: tuple[tuple[str, float], ...] = field(default=(), kw_only=True, repr=False)
+    retrieval_gib: tuple[tuple[str, float], ...] = field(default=(), kw_only=True, repr=False)
+    minimum_days: tuple[tuple[str, float], ...] = field(default=(), kw_only=True, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,6 +117,12 @@ UPLOAD_SECONDS = {StoreName.POSTGRESQL: 0.2, StoreName.MONGODB: 0.4}
 IDLE_UPLOAD_SECONDS_MAX = 40.0
 """The longest that an archiver keeps heartbeats back. The alerts on its lag allow a minute."""
 
+MONTH = timedelta(days=30)
+"""The month of cost estimates, and of `REREAD_PERCENT`."""
+
+REREAD_PERCENT = 25
+"""The share of a backup's old chunks that is read again each month, by default."""
+
 WAL_ENDS = "wal_ends"
 """The fact with the LSN up to which a restore to a backup's end time needs WAL. It can be later than `ends`."""
 
@@ -232,6 +238,31 @@ class CatalogueEntry:
         if self.not_compared:
             caveats.append(f"not compared: {'; '.join(self.not_compared)}")
         return caveats
+
+
+@dataclass(frozen=True, slots=True)
+class SourceSizes:
+    """The sizes of one source's backups in the vault, for cost estimates.
+
+    Attributes:
+        stored_bytes: for each kind, the size of the newest backup; for incremental backups, their mean.
+        monthly_new_bytes: the rate at which backups of the lake or of files store new chunks.
+        chunk_count, version_count: the chunks of the newest backup, and the lake objects that it lists.
+    """
+
+    store: StoreName
+    source: str
+    stored_bytes: Mapping[BackupKind, int]
+    backup_count: int = 1
+    monthly_new_bytes: float = 0.0
+    chunk_count: int = 0
+    version_count: int = 0
+    is_logical: bool = False
+
+    @property
+    def full_bytes(self) -> int:
+        """The size of the newest full backup."""
+        return self.stored_bytes.get(BackupKind.FULL, 0)
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,6 +57,7 @@ from tiering.monitor.recovery import check_aof, check_mongo_recovery, check_prob
 from tiering.monitor.region_setup import check_region_setup
 from tiering.monitor.replication import check_replication
 from tiering.monitor.restores import check_restores
+from tiering.monitor.running_cost import check_backup_traffic
 from tiering.monitor.schedules import check_schedules
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.monitor.subjects import check_subjects
@@ -146,6 +147,8 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from _run_check("policy", partial(check_aof, settings))
         yield from _run_check("policy", partial(check_mongo_recovery, settings))
         yield from _run_check("policy", partial(check_restores, settings))
+        if is_installed:
+            yield from _run_check("policy", partial(check_backup_traffic, settings, stores))
         yield from check_schedules(stores, settings.policies)
 
 

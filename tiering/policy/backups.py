@@ -180,9 +180,14 @@ def _read_test_restore(body: object, at: PolicyKey) -> RestoreSchedule | None:
     return RestoreSchedule(crons, longest_pause(_build_schedule(BackupKind.FULL, crons)))
 
 
+def proven_retention(interval: timedelta, log_window: timedelta | None) -> timedelta:
+    """Return the least retention of full backups that allows test restores at this interval."""
+    return interval + max(interval, log_window or timedelta())
+
+
 def _check_proven_retention(interval: timedelta, retention: dict[str, timedelta], at: PolicyKey) -> None:
     """Two PROVEN backups and one before the PITR window always stay. Erasures and the sweep rely on the stated age."""
-    kept_for = interval + max(interval, retention.get(LOG, timedelta()))
+    kept_for = proven_retention(interval, retention.get(LOG))
     if retention[BackupKind.FULL] < kept_for:
         days = math.ceil(kept_for / timedelta(days=1))
         cause = f"with this {TEST_RESTORE}, the full backups that have passed one must stay for up to {days}d"

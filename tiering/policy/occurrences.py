@@ -13,6 +13,7 @@ from tiering.policy.schedules import expand_cron
 
 _SAMPLE_BEGINS = date(2023, 1, 1)
 _SAMPLE_DAYS = 3 * 366  # with a leap year
+_COUNTED_DAYS = 52 * 7
 _RAREST_PAUSE = timedelta(days=4 * 366)  # February 29
 
 
@@ -37,6 +38,15 @@ def find_pauses(*schedules: BackupSchedule) -> frozenset[timedelta]:
     if len(starts) == 1:
         return frozenset({_RAREST_PAUSE})
     return frozenset(later - earlier for earlier, later in pairwise(starts))
+
+
+@lru_cache(maxsize=64)
+def count_starts(cron: ZonedCron, period: timedelta) -> float:
+    """Return how often a cron expression fires in a period, on average."""
+    minutes, hours, *_ = expand_cron(cron.expression)
+    days = (_SAMPLE_BEGINS + timedelta(days=number) for number in range(_COUNTED_DAYS))
+    due_count = sum(1 for day in days if next(_cron_starts(cron, day), None))
+    return due_count * len(hours) * len(minutes) * (period / timedelta(days=_COUNTED_DAYS))
 
 
 def find_next_and_previous(schedule: BackupSchedule, now: datetime) -> tuple[datetime, datetime]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from dataclasses import fields as fields_of
 from typing import Any
@@ -376,10 +377,19 @@ def _read_amount(value: object, at: PolicyKey) -> float:
 
 
 def _read_prices(value: object, at: PolicyKey) -> Prices:
-    body = at.read_mapping(value, ("currency", "gib_month", "put_thousand", "get_thousand"))
-    prices = (at / "gib_month").read_mapping(body.get("gib_month") or {}, PRICED_PLACES)
+    keys = ("currency", "gib_month", "put_thousand", "get_thousand", "download_gib", "retrieval_gib", "minimum_days")
+    body = at.read_mapping(value, keys)
+    colder_classes = [name for name in StorageClass if name is not StorageClass.STANDARD]
+
+    def read_amounts(key: str, names: Sequence[str]) -> tuple[tuple[str, float], ...]:
+        amounts = (at / key).read_mapping({} if body.get(key) is None else body[key], names)
+        return tuple((name, _read_amount(amount, at / key / name)) for name, amount in amounts.items())
+
     return Prices(
-        gib_month=tuple((name, _read_amount(price, at / "gib_month" / name)) for name, price in prices.items()),
+        gib_month=read_amounts("gib_month", PRICED_PLACES) if body.get("gib_month") else (),
+        download_gib=read_amounts("download_gib", ("lake", "backups")),
+        retrieval_gib=read_amounts("retrieval_gib", colder_classes),
+        minimum_days=read_amounts("minimum_days", colder_classes),
         put_thousand=_read_amount(body.get("put_thousand", 0), at / "put_thousand"),
         get_thousand=_read_amount(body.get("get_thousand", 0), at / "get_thousand"),
         currency=str(body.get("currency", "USD")),

@@ -175,10 +175,11 @@ def _needs_backup(settings: Settings, backups: StoreBackups) -> bool:
 def _back_up(steps: BackupSteps, store: StoreName, source: str) -> Backup:
     """Take a full backup and check it, as its deployment does."""
     backup = steps.take(store, BackupKind.FULL, source)
-    steps.verify(backup)
     rules = backup_api.read_strategy(steps.settings).of(store)
     if rules is None or rules.test_restore is None:
         steps.prove(backup)
+    else:
+        steps.verify(backup)
     return backup
 
 

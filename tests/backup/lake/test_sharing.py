@@ -14,10 +14,11 @@ from tests.support.setups.postgres_backup import KEY, OTHER_KEY
 from tiering import errors
 from tiering.backup.lake.backups import LakeBackups
 from tiering.backup.listing import read_chunks
+from tiering.backup.plan.rereading import choose_rereads
 from tiering.backup.record_index import INDEXED_MIN
 from tiering.backup.retention import expire_backups
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.model.backup import BackupKind, BackupStrategy, StoreName, StoreStrategy
+from tiering.model.backup import REREAD_PERCENT, BackupKind, BackupStrategy, StoreName, StoreStrategy
 
 
 @pytest.fixture
@@ -26,7 +27,7 @@ def lake(tmp_path):
 
 
 def check(lake, backup, *, reads_all=False):
-    backups = LakeBackups(lake.catalogue, reads_all=reads_all)
+    backups = LakeBackups(lake.catalogue, reads_all=reads_all, reread_percent=0)
     lake.now += timedelta(minutes=1)
     backups.verify(backup, lake.now)
     backups.prove(backup, lake.now)
@@ -68,12 +69,16 @@ def rewrite_in_old_format(lake, backup):
     return old_backup
 
 
-def test_each_old_chunk_is_read_in_its_turn(lake):
-    names = chunk_names(lake, fill(lake))
+@pytest.mark.parametrize("step", ["verify", "prove"])
+@pytest.mark.parametrize("backup_count", [2, 12])
+def test_each_old_chunk_is_read_once_in_four_months_however_often_backups_run(lake, backup_count, step):
+    first = fill(lake)
+    names = chunk_names(lake, first)
     lake.pop_reads("")
-    for _ in range(10):
-        check(lake, lake.take())
-    assert lake.pop_reads("chunks/") == 2 * names
+    for number in range(1, backup_count + 1):
+        lake.now = first.began_at + number * timedelta(days=120) / backup_count - timedelta(hours=1)
+        getattr(LakeBackups(lake.catalogue, reads_all=False), step)(lake.take(), lake.now)
+    assert sorted(lake.pop_reads("chunks/")) == names
 
 
 def test_checks_make_up_for_a_backup_that_had_none(lake):
@@ -84,14 +89,20 @@ def test_checks_make_up_for_a_backup_that_had_none(lake):
     assert lake.pop_reads(unchecked) == [unchecked] * 2
 
 
-def test_damage_in_the_share_reveals_all_damage_and_the_next_backup_is_intact(lake):
-    names = chunk_names(lake, fill(lake))
-    lake.damage(names[0])
-    lake.damage(names[3])
+@pytest.mark.parametrize("step", ["verify", "prove"])
+def test_damage_in_the_share_reveals_all_damage_and_the_next_backup_is_intact(lake, step):
+    first = fill(lake)
+    chunks = read_chunks(lake.vault, first)
+    due_chunks = []
+    while not due_chunks:
+        lake.now += timedelta(hours=1)
+        due_chunks = choose_rereads(chunks, first.began_at, lake.now + timedelta(hours=1), REREAD_PERCENT)
+    lake.damage(due_chunks[0].name)
+    lake.damage(next(chunk.name for chunk in chunks if chunk not in due_chunks))
     damaged = lake.take()
     concurrent = lake.take()
     with pytest.raises(errors.CorruptCopy, match="2 of"):
-        check(lake, damaged)
+        getattr(LakeBackups(lake.catalogue, reads_all=False), step)(damaged, lake.now)
     for backup in (damaged, concurrent):
         with pytest.raises(errors.CorruptCopy):
             LakeBackups(lake.catalogue, reads_all=False).prove(backup, lake.now + timedelta(minutes=1))
@@ -130,6 +141,8 @@ def test_retention_deletes_exactly_the_chunks_that_no_kept_backup_has(lake, faul
     assert expire_before(lake, backups[3]) == unneeded
 
     assert len(lake.pop_reads("/list.")) == (2 if fault else 1)
+    if fault == "changes damaged":
+        lake.damage(backups[5].objects[-1].name)  # flips the bit back, because a test restore verifies this part too
     for entry in lake.catalogue.entries():
         assert LakeBackups(lake.catalogue).prove(entry.backup, lake.now + timedelta(hours=1))["bytes"] == 2000
 

@@ -127,6 +127,21 @@ def test_a_dump_that_lacks_an_oplog_entry_fails(catalogue, backup):
     assert catalogue.entry(backup.backup_id).state is BackupState.FAILED
 
 
+@pytest.mark.parametrize("fact", ["collections", "oplog_entries"])
+def test_a_test_restore_compares_the_dump_with_its_record_too(server, target_url, catalogue, backup, fact):
+    [orders] = backup.facts["collections"]
+    wrong_facts = {"collections": [orders | {"hash_sum": "0"}], "oplog_entries": backup.facts["oplog_entries"] + 1}
+    wrong = replace(backup, facts={**backup.facts, fact: wrong_facts[fact]})
+    catalogue.vault.discard([f"catalogue/mongodb/main/{backup.backup_id}/UPLOADED"])
+    catalogue.publish(wrong)
+    server.client.drop_database("trading")
+
+    with pytest.raises(errors.FingerprintMismatch, match="expected"):
+        MongoBackups(replace(catalogue), scratch_server=lambda _: nullcontext(target_url)).prove(wrong, now())
+
+    assert catalogue.entry(backup.backup_id).state is BackupState.FAILED
+
+
 def test_a_dump_that_lacks_a_heartbeat_fails_its_test_restore(server, target_url, catalogue):
     first = first_beat("abcd", NOW)
     second = next_beat(first, NOW + timedelta(seconds=1))

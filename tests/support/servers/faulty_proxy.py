@@ -126,6 +126,18 @@ class FaultyProxy:
                 end.shutdown(socket.SHUT_RDWR)
 
 
+class CountingProxy(FaultyProxy):
+    """Counts the bytes that the server sends, and injects no `Fault`."""
+
+    downloaded_bytes = 0
+
+    def _passing(self, direction: str, count: int) -> int:
+        if direction == "down":
+            with self._lock:
+                self.downloaded_bytes += count
+        return count
+
+
 def http_answer(status: str, code: str = "", message: str = "") -> bytes:
     """Build an S3 error response."""
     body = f"<?xml version='1.0'?><Error><Code>{code}</Code><Message>{message}</Message></Error>" if code else ""

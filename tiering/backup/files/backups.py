@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.chunk_checks import verify_changes
 from tiering.backup.files.restore import check_restored_files, restore_snapshot
 from tiering.backup.files.saved_settings import collect_settings
 from tiering.backup.files.source_reading import measure_files
@@ -27,11 +28,12 @@ from tiering.backup.interface import (
     RestoreRequest,
     RestoreResult,
     StoreBackups,
+    verify_objects,
 )
 from tiering.backup.plan.source_inventory import describe_names
 from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.configuration import postgres_settings, redis_settings
-from tiering.errors import HeldError, PolicyError, VerificationError
+from tiering.errors import CorruptCopy, HeldError, NotFound, PolicyError, VerificationError
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.recovery import Defect
@@ -79,11 +81,25 @@ class FileBackups(StoreBackups):
         )
 
     @override
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        if self.reads_all:
+            return super().verify(backup, now, progress)
+        with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
+            verify_changes(self.catalogue, backup, details, self.reread_percent)
+        return details
+
+    @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Restore to a temporary directory, read it, and compare it with the snapshot's digest and its source."""
+        vault = self.catalogue.vault.for_one_check()
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, self._open_scratch_dir() as into:
-            # The digest covers every symbolic link, so none may be skipped. The comparison follows no link.
-            result = restore_snapshot(self.catalogue.vault, backup, into, outside_links=True)
+            try:
+                # The digest covers every symbolic link, so none may be skipped. The comparison follows no link.
+                result = restore_snapshot(vault, backup, into, outside_links=True)
+            except (CorruptCopy, NotFound):
+                verify_objects(vault, backup, details)  # records the chunks that the next backup must not reuse
+                raise
+            verify_objects(vault, backup, details)
             check_restored_files(backup, into)
             details.update(compare_with_source(self.catalogue.vault, backup, measure_files(into), "byte"))
             details.update(files=result.files, bytes=result.size_bytes)

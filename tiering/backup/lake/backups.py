@@ -13,8 +13,9 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.chunk_checks import verify_changes
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
-from tiering.backup.lake.checks import prove_inventory, verify_changes
+from tiering.backup.lake.checks import prove_inventory
 from tiering.backup.lake.inventory import read_inventory
 from tiering.backup.lake.restore import restore_in_place
 from tiering.backup.lake.take import take_inventory
@@ -64,14 +65,16 @@ class LakeBackups(StoreBackups):
         if self.reads_all:
             return super().verify(backup, now, progress)
         with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
-            verify_changes(self.catalogue, backup, details)
+            verify_changes(self.catalogue, backup, details, self.reread_percent)
         return details
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Read the tables from the vault alone, starting at the catalog pointers that the backup recorded."""
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details:
-            prove_inventory(self.catalogue, backup, details, reads_all=self.reads_all)
+            prove_inventory(
+                self.catalogue, backup, details, reads_all=self.reads_all, reread_percent=self.reread_percent
+            )
         return details
 
     @override

@@ -1,72 +1,30 @@
-"""Verify and test-restore a lake backup, at a cost that is proportional to its changes.
-
-Chunks are immutable, so what has passed a check as part of an earlier backup is not read again. To find decay, each
-verification also reads the next hundredth of the old chunks, in the order of their names. The comparison is with the
-last backup that passed the check, not the last that was taken, so a check that was skipped is made up for.
-"""
+"""Test-restore a lake backup, at a cost that is proportional to its changes since the last PROVEN one."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import cast
 
-from tiering.backup.catalogue import Catalogue, CheckRecord, parse_start_time
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.chunk_checks import UNREADABLE, find_last_passed, verify_changes
 from tiering.backup.chunks import ChunkReader, corrupt_chunks
 from tiering.backup.interface import verify_objects
 from tiering.backup.lake.inventory import LAKE, Inventory, InventoryVersion, read_inventory, stream_version
 from tiering.backup.lake.source_reading import measure_objects
-from tiering.backup.listing import read_chunks
 from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.lake import table_references
 from tiering.backup.vault.encrypted import Vault
-from tiering.errors import CorruptCopy, KeyMissing, NotFound, VerificationError
-from tiering.model.backup import Backup, BackupState, StoredObject
+from tiering.errors import CorruptCopy, NotFound, VerificationError
+from tiering.model.backup import Backup, BackupState
 from tiering.model.buckets import strip_scheme
 
-OLD_SHARE = 0.01
 _TABLE_PREFIXES = ("lake/", "iceberg/")
-_UNREADABLE = (CorruptCopy, NotFound, KeyMissing)
 
 
-def verify_changes(catalogue: Catalogue, backup: Backup, details: dict[str, object]) -> None:
-    """Like `verify_objects`, for the chunks that the last verified backup lacks, and a share of the others."""
-    vault = catalogue.vault
-    verified_names: set[str] = set()
-    resume_after = ""
-    # Without a readable earlier check, every chunk counts as new.
-    with suppress(*_UNREADABLE):
-        earlier, record = _find_last_passed(catalogue, backup, BackupState.VERIFIED)
-        resume_after = catalogue.read_check(record)["details"].get("resume_after", "")
-        verified_names = {chunk.name for chunk in read_chunks(vault, earlier)}
-    # A chunk that was found corrupt since is read again, so that this backup cannot pass with it.
-    verified_names -= corrupt_chunks(catalogue, backup.store, backup.source)
-    chunks = read_chunks(vault, backup)
-    new_chunks = [chunk for chunk in chunks if chunk.name not in verified_names]
-    share = _next_share([chunk for chunk in chunks if chunk.name in verified_names], resume_after)
-    details["resume_after"] = share[-1].name if share else ""
-    try:
-        verify_objects(vault, backup, details, new_chunks + share)
-    except CorruptCopy:
-        # There may be more damage, and the next backup replaces only the chunks that are recorded as corrupt.
-        if share:
-            verify_objects(vault, backup, details, chunks)
-        raise
-
-
-def _next_share(chunks: Sequence[StoredObject], resume_after: str) -> list[StoredObject]:
-    """Choose `OLD_SHARE` of the bytes, rounded up to whole chunks. The choice wraps around at the last name."""
-    bytes_left = OLD_SHARE * sum(chunk.stored_bytes for chunk in chunks)
-    share = []
-    for chunk in sorted(chunks, key=lambda chunk: (chunk.name <= resume_after, chunk.name)):
-        if bytes_left <= 0:
-            break
-        share.append(chunk)
-        bytes_left -= chunk.stored_bytes
-    return share
-
-
-def prove_inventory(catalogue: Catalogue, backup: Backup, details: dict[str, object], *, reads_all: bool) -> None:
+def prove_inventory(
+    catalogue: Catalogue, backup: Backup, details: dict[str, object], *, reads_all: bool, reread_percent: float
+) -> None:
     """Assemble the objects from the vault, and check that the tables have all their files.
 
     Without `reads_all`, the objects and tables that are unchanged since the last test restore are skipped.
@@ -74,22 +32,30 @@ def prove_inventory(catalogue: Catalogue, backup: Backup, details: dict[str, obj
     Raises:
         NotFound, VerificationError: a copy is damaged, or an object that a table needs is missing or wrong.
     """
+    catalogue = catalogue.for_one_check()
     vault = catalogue.vault
     inventory = read_inventory(vault, backup)
     proven = Inventory([], [])
     pointers = _pointers_of(backup)
     if not reads_all and not _has_known_damage(catalogue, backup, inventory):
-        with suppress(*_UNREADABLE):
-            earlier, _ = _find_last_passed(catalogue, backup, BackupState.PROVEN)
+        with suppress(*UNREADABLE):
+            earlier = find_last_passed(catalogue, backup, [BackupState.PROVEN])
             proven = read_inventory(vault, earlier)
             # A table can lose a file without a commit. An unchanged pointer is therefore skipped only if no table file
             # has disappeared or changed.
             if _table_files(proven) <= _table_files(inventory):
                 pointers -= _pointers_of(earlier)
+    # The tables come first, so that the chunks with their metadata are still cached when all objects are assembled.
+    reference_count = _check_tables(vault, backup, inventory, pointers, details)
     changes = inventory.changes_since(proven)
     with ChunkReader(vault, changes.table) as reader:
-        details["bytes"] = sum(sum(map(len, _read_copy(reader, backup, copy, details))) for copy in changes.versions)
-    details["objects"] = _check_tables(vault, backup, inventory, pointers, details)
+        size_bytes = sum(sum(map(len, _read_copy(reader, backup, copy, details))) for copy in changes.versions)
+
+    if reads_all:
+        verify_objects(vault, backup, details)
+    else:
+        verify_changes(catalogue, backup, details, reread_percent)
+    details.update(bytes=size_bytes, objects=reference_count)
     details.update(compare_with_source(vault, backup, measure_objects(inventory.versions), "byte"))
 
 
@@ -97,16 +63,6 @@ def _has_known_damage(catalogue: Catalogue, backup: Backup, inventory: Inventory
     """Return whether a check has found a chunk corrupt. Passing without reading it would clear that failure."""
     corrupt_names = corrupt_chunks(catalogue, backup.store, backup.source)
     return any(chunk.name in corrupt_names for chunk in inventory.table)
-
-
-def _find_last_passed(catalogue: Catalogue, backup: Backup, state: BackupState) -> tuple[Backup, CheckRecord]:
-    """Return the newest earlier backup that has passed a check, and that check's record; otherwise raise NotFound."""
-    for listed in reversed(catalogue.list_backups(backup.store, backup.source)):
-        is_earlier = listed.backup_id != backup.backup_id and parse_start_time(listed.backup_id) <= backup.began_at
-        records = [record for record in listed.records if record.state is state]
-        if listed.exists and is_earlier and records:
-            return catalogue.read_entry(listed).backup, records[-1]
-    raise NotFound("find", f"{backup.store}/{backup.source}", f"no earlier backup is {state}")
 
 
 def _pointers_of(backup: Backup) -> set[str]:

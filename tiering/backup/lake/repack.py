@@ -20,14 +20,17 @@ from tiering.errors import CorruptCopy, KeyMissing, NotFound
 log = logging.getLogger(__name__)
 
 
-def repack_chunks(vault: Vault, writer: ChunkWriter, inventory: Inventory, progress: Progress) -> Inventory:
-    """Return the inventory with new chunks in place of those that it uses only in part."""
+def repack_chunks(
+    vault: Vault, writer: ChunkWriter, inventory: Inventory, progress: Progress
+) -> tuple[Inventory, list[str]]:
+    """Return the inventory with new chunks in place of those that it uses only in part, and the unreadable of those."""
     pieces_by_chunk: dict[int, set[ChunkRange]] = defaultdict(set)
     for version in inventory.versions:
         for piece in version.pieces:
             pieces_by_chunk[piece.chunk].add(piece)
 
     table = list(inventory.table)
+    unreadable_names = []
     moved: dict[ChunkRange, ChunkRange] = {}
     for number, chunk in enumerate(inventory.table):
         pieces = sorted(pieces_by_chunk[number])
@@ -38,6 +41,7 @@ def repack_chunks(vault: Vault, writer: ChunkWriter, inventory: Inventory, progr
         except (CorruptCopy, KeyMissing, NotFound) as exc:
             # The chunk stays. Once a check has recorded the damage, the next backup copies its objects again.
             log.warning("a chunk of the lake backups is unreadable. Run `tiering verify --store lake`: %s", exc)
+            unreadable_names.append(chunk.name)
             continue
         kept = bytearray()
         for piece in pieces:
@@ -47,11 +51,11 @@ def repack_chunks(vault: Vault, writer: ChunkWriter, inventory: Inventory, progr
         progress(len(kept), chunk.name)
 
     if not moved:
-        return inventory
+        return inventory, unreadable_names
     versions = []
     for version in inventory.versions:
         versions.append(replace(version, pieces=tuple(moved.get(piece, piece) for piece in version.pieces)))
-    return Inventory(table, versions)
+    return Inventory(table, versions), unreadable_names
 
 
 def _covered_until(pieces: Sequence[ChunkRange]) -> int:

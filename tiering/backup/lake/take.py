@@ -23,6 +23,7 @@ from functools import partial
 from typing import IO, cast
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
+from tiering.backup.chunk_checks import SUSPECT_CHUNKS
 from tiering.backup.chunks import ChunkWriter, chunk_prefix, corrupt_chunks
 from tiering.backup.lake.inventory import LAKE, Inventory, InventoryVersion, put_inventory, read_inventory
 from tiering.backup.lake.repack import repack_chunks
@@ -91,7 +92,7 @@ def take_inventory(
         listing = _with_attributes(buckets, listing, earlier.versions, transfer)
 
         inventory = _assemble_inventory(listing, copies, stream.done, writer)
-        inventory = repack_chunks(vault, writer, inventory, progress)
+        inventory, unreadable_names = repack_chunks(vault, writer, inventory, progress)
         versions = inventory.versions
         after = read_source() if lacks_any(before, measure_objects(versions)) else before
         parts = put_inventory(vault, prefix + LIST, inventory)
@@ -114,6 +115,8 @@ def take_inventory(
             "base_id": base_id,
             "key_ids": sorted({vault.key_ids[0], *key_ids}),
         }
+        if unreadable_names:
+            facts[SUSPECT_CHUNKS] = unreadable_names
         if uncopied_names := [f"{version.bucket}/{version.key}" for version in problems if version.is_current]:
             objects = plural(len(uncopied_names), "archived or unreadable object")
             facts["left_out"] = describe_names(objects, uncopied_names)

@@ -17,11 +17,11 @@ from typing_extensions import override
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.mongo import replacement, standalone
+from tiering.backup.mongo.dump import verify_collection, verify_dump_oplog
 from tiering.backup.mongo.ranges import merge_horizon
 from tiering.backup.mongo.restore import OplogTarget, RestoredServer, contiguous_end, plan_restore, restore_server
 from tiering.backup.mongo.standalone import is_standalone
 from tiering.backup.mongo.take import (
-    DumpedCollection,
     assign_incarnation,
     collections_of,
     ensure_incarnation,
@@ -30,7 +30,6 @@ from tiering.backup.mongo.take import (
     time_series_of,
 )
 from tiering.backup.mongo.timelines import archived_until, consistent_at, read_timelines
-from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.backup.plan.timelines import EARLIEST, NEVER, Timelines
 from tiering.backup.primary import confirm_primary
@@ -46,7 +45,6 @@ from tiering.model.backup import Backup, BackupKind, BackupState, LogRange, Stor
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.settings import Settings
-from tiering.stores.bson.batches import hash_batches
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, with_database
 from tiering.stores.mongo.server.inventory import read_inventory
@@ -84,29 +82,12 @@ class MongoBackups(StoreBackups):
         with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
             layout.shapes_from_json(self.catalogue.vault.fetch(backup.objects[0]))
             for collection in collections_of(backup):
-                self._verify_collection(backup, collection, progress)
-            count = sum(map(len, read_dump_oplog(self.catalogue.vault, backup)))
-            if count != backup.facts["oplog_entries"]:
-                cause = f"found {plural(count, 'entry', 'entries')}, expected {backup.facts['oplog_entries']}"
-                raise FingerprintMismatch("verify", f"{backup.backup_id} oplog", cause, "Take a new backup.")
+                for batch in verify_collection(self.catalogue.vault, backup, collection):
+                    progress(batch.size_bytes, collection.namespace)
+            for entries in verify_dump_oplog(self.catalogue.vault, backup):
+                progress(len(entries), "oplog of the dump")
             details.update(objects=len(backup.objects), bytes=backup.size_bytes)
         return details
-
-    def _verify_collection(self, backup: Backup, collection: DumpedCollection, progress: Progress) -> None:
-        count = 0
-        total = 0
-        if collection.objects:
-            with self.catalogue.vault.stream(collection.objects) as stream:
-                for batch in layout.split_batches(stream):
-                    fingerprint = hash_batches([batch])
-                    count += fingerprint.row_count
-                    total = (total + fingerprint.columns[0].hash_sum) % 2**64
-                    progress(batch.size_bytes, collection.namespace)
-        if (count, total) != (collection.count, collection.hash_sum):
-            cause = f"the count or checksum differs: found {plural(count, 'document')}, expected {collection.count:,}"
-            raise FingerprintMismatch(
-                "verify", f"{backup.backup_id} {collection.namespace}", cause, "Take a new backup."
-            )
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
@@ -123,7 +104,7 @@ class MongoBackups(StoreBackups):
                 reach = contiguous_end(backup, self.catalogue.logs(self.store, backup.source, backup.incarnation))
                 result = restore_server(
                     self.catalogue, str(max(OplogPosition.parse(backup.ends), reach.preceding)), url, now=now,
-                    source=backup.source, backup_id=backup.backup_id, progress=progress,
+                    source=backup.source, backup_id=backup.backup_id, is_scratch=True, progress=progress,
                 )  # fmt: skip
             details.update(compare_with_source(self.catalogue.vault, backup, result.backup_counts, "document"))
             platform.verify_restored_mongo(url, backup.backup_id, now)
@@ -201,8 +182,9 @@ class MongoBackups(StoreBackups):
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         with self.scratch_server(self.scratch_dir) as url:
             result = restore_server(
-                self.catalogue, self._recovery_target(at), url, now=at, source=self.source, holds_ttl=True
-            )
+                self.catalogue, self._recovery_target(at), url, now=at, source=self.source, holds_ttl=True,
+                is_scratch=True,
+            )  # fmt: skip
             facts = {"documents": result.documents, "entries": result.entries, "position": result.at}
             facts |= {"written_at": result.written_at, "backup_counts": result.backup_counts}
             backup = self.catalogue.entry(result.backup_id).backup

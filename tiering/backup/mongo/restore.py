@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from uuid import uuid4
@@ -19,6 +19,7 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import LATEST
 from tiering.backup.mongo import replacement
+from tiering.backup.mongo.dump import read_collection, verify_collection, verify_dump_oplog
 from tiering.backup.mongo.ranges import find_successor, range_contains, read_range
 from tiering.backup.mongo.standalone import is_standalone
 from tiering.backup.mongo.take import AWAITS_RESTORE, collections_of, find_lost_predecessor, time_series_of
@@ -137,6 +138,7 @@ def restore_server(
     timeline: str = "",
     is_side_copy: bool = False,
     holds_ttl: bool = False,
+    is_scratch: bool = False,
     progress: Progress = no_progress,
 ) -> RestoredServer:
     """Restore a server exactly to a recovery target: `latest`, `seconds,increment`, or a timestamp with time zone.
@@ -144,6 +146,7 @@ def restore_server(
     `is_approved` allows deleting the data on the server. Without `backup_id`, the restore starts from the newest backup
     that ends by the target. `is_side_copy` is ignored for a server that has been backed up as this source.
     `holds_ttl` stops the server's TTL deletions. After an error the server is as it was, or the error says otherwise.
+    With `is_scratch`, the server has nothing to lose, so the dump is verified while it is loaded instead of before.
 
     Raises:
         NotFound: the target is before the oldest backup, after the end of the archive, or beyond a gap.
@@ -151,7 +154,11 @@ def restore_server(
         CorruptCopy: an object is damaged. This is detected before anything is written, unless only replay reveals it.
         FingerprintMismatch: the documents read back differ from those written.
     """
-    plan = plan_restore(catalogue, OplogTarget.parse(target), source, backup_id, progress, timeline)
+    if is_scratch:
+        catalogue = catalogue.for_one_check()  # the plan reads the archived oplog, and replay reads it again
+    plan = plan_restore(
+        catalogue, OplogTarget.parse(target), source, backup_id, progress, timeline, reads_dump=not is_scratch
+    )
     backup = plan.backup
     with MongoServer(into, "restore") as server:
         incarnation = _next_incarnation(catalogue, server, plan, is_side_copy)
@@ -161,7 +168,7 @@ def restore_server(
             replacement.hold_ttl(server) if holds_ttl else nullcontext(),
         ):
             replay = OplogReplay(server, staged.create_collection, rules)
-            load_backup(catalogue, backup, replay, progress)
+            load_backup(catalogue, backup, replay, progress, verifies=is_scratch)
             backup_counts = {name: content.count + replay.deletions[name] for name, content in replay.contents.items()}
             _replay_and_compare(catalogue, plan, replay, progress)
             # The count precedes the index builds, because a TTL index starts to delete as soon as it exists.
@@ -435,24 +442,28 @@ def _overlapping_groups(ranges: Sequence[LogRange]) -> Iterator[list[LogRange]]:
         yield group
 
 
-def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progress: Progress) -> None:
-    """Load the dump, and replay the oplog entries that were written during the dump."""
-    for shape in layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
+def load_backup(
+    catalogue: Catalogue, backup: Backup, replay: OplogReplay, progress: Progress, *, verifies: bool = False
+) -> None:
+    """Load the dump, and replay the oplog that was written during it. `verifies` compares both with the record."""
+    vault = catalogue.vault
+    for shape in layout.shapes_from_json(vault.fetch(backup.objects[0])):
         replay.create_collection(shape)
 
     # A dump can have a document twice if it was deleted and inserted again during the scan. The dump's oplog then has
     # those writes, and replay gives the document its final state.
     duplicates = set()
     for collection in collections_of(backup):
-        if collection.objects:
-            with catalogue.vault.stream(collection.objects) as stream:
-                for batch in layout.split_batches(stream):
-                    for identity in replay.load(collection.namespace, batch):
-                        duplicates.add((collection.namespace, identity))
-                    progress(batch.size_bytes, collection.namespace)
+        batches = verify_collection(vault, backup, collection) if verifies else read_collection(vault, collection)
+        with closing(batches):  # after an error, this stops the read-ahead
+            for batch in batches:
+                for identity in replay.load(collection.namespace, batch):
+                    duplicates.add((collection.namespace, identity))
+                progress(batch.size_bytes, collection.namespace)
 
     begins = OplogPosition.parse(backup.begins)
-    for part in read_dump_oplog(catalogue.vault, backup):
+    read_entries = verify_dump_oplog if verifies else read_dump_oplog
+    for part in read_entries(vault, backup):
         if duplicates:
             duplicates -= affected_documents(raw for _, raw in part)
         entries = [(at, raw) for at, raw in part if at > begins or _is_repeatable(raw)]

@@ -105,7 +105,10 @@ class PostgresBackups(StoreBackups):
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Restore the backup chain to a scratch server, replay WAL to the backup's end, and check every relation."""
+        """Restore the backup chain to a scratch server, replay WAL to the backup's end, and check every relation.
+
+        The restore checks each file against the manifest, and reads the backup's WAL, as `verify` does.
+        """
         # These come first, because missing programs must not mark the backup FAILED.
         tools = _pg_tools()
         scratch = self._scratch_postgres()
@@ -114,6 +117,7 @@ class PostgresBackups(StoreBackups):
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, scratch.directory() as temp_dir:
             started_at = time.monotonic()
             tools = tools.of_version(int(str(backup.facts["server_version"])), backup.backup_id)
+            verify_configuration(self.catalogue.vault, backup)
             restored = restore_directory(
                 self.catalogue, target, temp_dir / "data", backup.source, tools, incarnation=backup.incarnation,
                 backup_id=backup.backup_id, progress=progress,

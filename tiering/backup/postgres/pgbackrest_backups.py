@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -105,20 +107,26 @@ class PgBackRestBackups(PostgresBackups):
         backup = self._find_in_repository(backup)
         begins = lsn_number(backup.begins) - lsn_number(backup.begins) % segment_bytes_of(backup)
         archive = RepositoryArchive(self.catalogue, backup, int(str(backup.facts["timeline"])), begins)
-        try:
-            if backup.facts["has_page_errors"]:
-                hint = f"`pgbackrest info --set={backup.facts['label']}` names the files. Check them on the server."
-                raise errors.CorruptCopy("verify", backup.backup_id, "pgBackRest found invalid page checksums", hint)
+        with self._marking_failed(backup, now):
+            _require_valid_pages(backup)
             for start in range(begins, lsn_number(backup.ends), archive.segment_bytes):
                 archive.read_segment(start)
-        except (errors.CorruptCopy, errors.NotFound) as exc:
-            self.records.mark_state(backup, BackupState.FAILED, now, {"check": "verify"}, " ".join(str(exc).split()))
-            raise
         return {}
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        return super().prove(self._find_in_repository(backup), now, progress)
+        backup = self._find_in_repository(backup)
+        with self._marking_failed(backup, now):
+            _require_valid_pages(backup)
+        return super().prove(backup, now, progress)
+
+    @contextmanager
+    def _marking_failed(self, backup: Backup, now: datetime) -> Iterator[None]:
+        try:
+            yield
+        except (errors.CorruptCopy, errors.NotFound) as exc:
+            self.records.mark_state(backup, BackupState.FAILED, now, {"check": "verify"}, " ".join(str(exc).split()))
+            raise
 
     @override
     def make_primary(self, url: SecretStr) -> None:
@@ -235,3 +243,9 @@ def _describe_gaps(archive: LogArchive) -> list[str]:
         return ["a new full backup is needed: this timeline has no usable one"]
     gaps = wal.find_gaps(archive.spans, archive.path, lsn_number(bases[0].begins))
     return [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}; take a backup" for gap in gaps]
+
+
+def _require_valid_pages(backup: Backup) -> None:
+    if backup.facts["has_page_errors"]:
+        hint = f"`pgbackrest info --set={backup.facts['label']}` names the files. Check them on the server."
+        raise errors.CorruptCopy("verify", backup.backup_id, "pgBackRest found invalid page checksums", hint)

@@ -34,6 +34,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_exponential
 
+from tiering.backup.vault.cache import ObjectCache
 from tiering.backup.vault.compression import compress, decompress
 from tiering.backup.vault.transfer import Transfer, pause
 from tiering.errors import (
@@ -95,6 +96,22 @@ class Vault:
         self._objects = objects
         self._keys = keys
         self.transfer = transfer or Transfer()
+        self._cache: ObjectCache | None = None
+        self._intact: set[StoredObject] | None = None
+
+    def for_one_check(self) -> Vault:
+        """Return the same vault with a small cache, and with a record of the parts that it has found intact.
+
+        Use it for only one check or test restore: it does not notice later damage to what it has read.
+        """
+        vault = copy.copy(self)
+        vault._cache = ObjectCache()
+        vault._intact = set()
+        return vault
+
+    def has_checked(self, stored: StoredObject) -> bool:
+        """Return whether this vault is from `for_one_check`, and has already found a part intact."""
+        return self._intact is not None and stored in self._intact
 
     def without_waits(self) -> Vault:
         """Return the same vault without the wait for an outage, and without rate limits."""
@@ -188,6 +205,8 @@ class Vault:
         # Early builds recorded the hash of the plaintext, and their backups remain valid.
         if not is_recorded and hashlib.sha256(b"".join(frames)).hexdigest() != stored.sha256:
             raise _corrupt_error(stored.name, "its hash differs from the one in the catalogue")
+        if self._intact is not None:
+            self._intact.add(stored)
         return frames
 
     def stream(self, objects: Sequence[StoredObject]) -> BinaryIO:
@@ -260,9 +279,12 @@ class Vault:
             return False
 
     def _load_ciphertext(self, name: str, cancelled: threading.Event | None = None) -> memoryview:
-        body = self.transfer.run(lambda: fetch_bytes(self._objects, name), cancelled)  # `open` would add a request
-        pause(self.transfer.downloads.reserve(len(body)), cancelled)
-        return memoryview(body)
+        def download() -> bytes:
+            body = self.transfer.run(lambda: fetch_bytes(self._objects, name), cancelled)  # `open` would add a request
+            pause(self.transfer.downloads.reserve(len(body)), cancelled)
+            return body
+
+        return memoryview(self._cache.load(name, download) if self._cache else download())
 
     def _decrypt_object(
         self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, limit: int = 0

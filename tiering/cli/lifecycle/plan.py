@@ -157,7 +157,24 @@ def _running_cost_tables(cost: RunningCost, currency: str) -> list[output.Table]
     if cost.requests_busy > cost.requests_idle:
         amounts["requests with constant commits"] = cost.requests_busy
     rows = [(name, f"{amount:.4f}") for name, amount in amounts.items() if amount]
-    return [output.Table("besides the tiers", ["estimate", f"{currency} a month"], rows)] if rows else []
+    for download in cost.downloads:
+        rows.append((f"downloads: {download.purpose} ({format_bytes(download.size_bytes)})", f"{download.cost:.4f}"))
+    tables = [output.Table("besides the tiers", ["estimate", f"{currency} a month"], rows)] if rows else []
+    class_rows = [
+        (
+            charges.storage_class,
+            format_bytes(charges.size_bytes),
+            f"{charges.retrieval_gib:g}",
+            f"{charges.read_once:.4f}",
+            f"{charges.minimum_days:g}",
+            f"{charges.leaving_early:.4f}",
+        )
+        for charges in cost.storage_classes
+    ]
+    if class_rows:
+        headers = ["class", "size", "per GiB read", "to read once", "minimum days", "leaving early, a month"]
+        tables.append(output.Table(f"fees of the storage classes, in {currency}", headers, class_rows))
+    return tables
 
 
 def _format_cost_change(amount: float) -> str:

@@ -11,10 +11,10 @@ from datetime import timedelta
 
 from tiering.lifecycle.plan import GIB
 from tiering.model import Prices, StorageClass
-from tiering.model.backup import UPLOAD_SECONDS, BackupStrategy, StoreName
+from tiering.model.backup import MONTH, UPLOAD_SECONDS, BackupStrategy, StoreName
+from tiering.monitor.plan.traffic import ClassCharges, MonthlyDownload
 from tiering.policy.backups import longest_pause
 
-_MONTH = timedelta(days=30)
 _LAKE_REQUESTS_PER_MINUTE = 3.5  # the monitor and the heartbeat
 _CHECKS_PER_MINUTE = {StoreName.POSTGRESQL: 1.5, StoreName.MONGODB: 7.0}  # of an archive, and its lease
 _OWNER_CHECK_SECONDS = 10.0
@@ -34,6 +34,18 @@ class RunningCost:
     backups: float = 0.0
     requests_idle: float = 0.0
     requests_busy: float = 0.0
+    downloads: tuple[MonthlyDownload, ...] = ()
+    storage_classes: tuple[ClassCharges, ...] = ()
+
+    @property
+    def leaving_early(self) -> float:
+        """The charges for the minimum durations of all storage classes."""
+        return sum(charges.leaving_early for charges in self.storage_classes)
+
+    @property
+    def total_idle(self) -> float:
+        """The sum of all monthly costs, if the applications never commit."""
+        return self.backups + self.requests_idle + self.leaving_early + sum(item.cost for item in self.downloads)
 
 
 def estimate_running_cost(
@@ -41,10 +53,10 @@ def estimate_running_cost(
     *, idle_seconds: float, interval_seconds: float | None,
 ) -> RunningCost:  # fmt: skip
     """Price the backups in a bucket, and the requests of archivers that upload at these intervals."""
-    minutes = _MONTH / timedelta(minutes=1)
+    minutes = MONTH / timedelta(minutes=1)
     routine = _LAKE_REQUESTS_PER_MINUTE * minutes
     for rules in strategy.stores:
-        backup_count = sum(_MONTH / longest_pause(schedule) for schedule in rules.schedules)
+        backup_count = sum(MONTH / longest_pause(schedule) for schedule in rules.schedules)
         routine += server_counts[rules.store] * backup_count * _REQUESTS_PER_BACKUP
     idle = 0.0
     busy = 0.0
@@ -59,4 +71,4 @@ def estimate_running_cost(
 
 
 def _count_upload_requests(interval_seconds: float) -> float:
-    return _MONTH.total_seconds() * (1 / interval_seconds + 1 / max(interval_seconds, _OWNER_CHECK_SECONDS))
+    return MONTH.total_seconds() * (1 / interval_seconds + 1 / max(interval_seconds, _OWNER_CHECK_SECONDS))

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, timedelta
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.model.backup import CLOCK_AHEAD_MAX, PGBACKREST_SUFFIX, CatalogueEntry
+from tiering.model.backup import (
+    CLOCK_AHEAD_MAX,
+    LOGICAL_SUFFIX,
+    MONTH,
+    PGBACKREST_SUFFIX,
+    BackupKind,
+    CatalogueEntry,
+    SourceSizes,
+    StoreName,
+)
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 _COLUMNS = """backup_id, store, source, kind, parent_id, incarnation, began_at, ended_at, begins, ends, state,
@@ -24,6 +34,22 @@ _UPSERT_BACKUP = f"""
     WHERE (backup.state, backup.proven_at, backup.problem)
         IS DISTINCT FROM (excluded.state, excluded.proven_at, excluded.problem)
 """
+
+# The oldest backup's new bytes are left out: they may be the whole source, and no known period has produced them.
+_SIZES_BY_KIND = """
+    SELECT store, source, kind, count(*), max(began_at) - min(began_at),
+           CASE kind WHEN 'incremental' THEN avg(stored_bytes) ELSE sum(stored_bytes) FILTER (WHERE is_newest) END,
+           sum((facts ->> 'new_bytes')::bigint) FILTER (WHERE NOT is_oldest),
+           max(objects) FILTER (WHERE is_newest AND facts ->> 'new_bytes' IS NOT NULL),
+           max((facts ->> 'versions')::bigint) FILTER (WHERE is_newest),
+           bool_or(is_newest AND backup_id LIKE %s)
+    FROM (SELECT *, lag(began_at) OVER by_age IS NULL AS is_oldest, lead(began_at) OVER by_age IS NULL AS is_newest
+          FROM tiering.backup WHERE state <> 'FAILED' AND backup_id NOT LIKE %s
+          WINDOW by_age AS (PARTITION BY store, source, kind ORDER BY began_at)) backups
+    GROUP BY store, source, kind ORDER BY store, source, kind <> 'full'
+"""
+_RATE_PERIOD_MIN = timedelta(days=1)
+"""Two backups that are minutes apart do not show the rate of a month."""
 
 
 def read_mirrored_states(database: Postgres) -> dict[str, tuple[object, ...]]:
@@ -66,6 +92,25 @@ def sum_backup_bytes(connection: Connection) -> int:
         (f"%{PGBACKREST_SUFFIX}",),
     )
     return sum(int(size_bytes) for (size_bytes,) in rows)
+
+
+def read_source_sizes(connection: Connection) -> list[SourceSizes]:
+    """Describe the backups of each source that has some in the vault."""
+    by_source: dict[tuple[str, str], SourceSizes] = {}
+    for row in fetch(connection, _SIZES_BY_KIND, (f"%{LOGICAL_SUFFIX}", f"%{PGBACKREST_SUFFIX}")):
+        store, source, kind, count, period, stored_bytes, new_bytes, chunk_count, version_count, is_logical = row
+        kind_bytes = {BackupKind(kind): int(stored_bytes)}
+        if sizes := by_source.get((store, source)):  # its full backups came first
+            kind_bytes.update(sizes.stored_bytes)
+            sizes = replace(sizes, stored_bytes=kind_bytes, backup_count=sizes.backup_count + count)
+        else:
+            monthly_new_bytes = int(new_bytes or 0) * (MONTH / max(period, _RATE_PERIOD_MIN))
+            sizes = SourceSizes(
+                StoreName(store), source, kind_bytes, count, monthly_new_bytes, chunk_count or 0, version_count or 0,
+                is_logical,
+            )  # fmt: skip
+        by_source[store, source] = sizes
+    return list(by_source.values())
 
 
 def _entry_to_row(entry: CatalogueEntry) -> tuple[object, ...]:

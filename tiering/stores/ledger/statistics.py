@@ -63,6 +63,16 @@ def units_by_tier(database: Postgres) -> dict[str, int]:
         return dict(fetch(connection, "SELECT tier, count(*) FROM tiering.unit GROUP BY tier ORDER BY tier"))
 
 
+def sum_bytes_by_class(connection: Connection) -> dict[tuple[str, str], int]:
+    """Return (dataset, storage class) → the size of its cold units, and of its files that have left STANDARD."""
+    rows = fetch(
+        connection,
+        """SELECT dataset, storage_class, sum(size_bytes)::bigint FROM tiering.unit
+           WHERE tier = 'cold' OR tier <> 'expired' AND storage_class <> 'STANDARD' GROUP BY 1, 2""",
+    )
+    return {(dataset, storage_class): size_bytes for dataset, storage_class, size_bytes in rows}
+
+
 def read_unit_arrays(connection: Connection, dataset: str) -> list[tuple[Any, ...]]:
     """Group a dataset's units by tier, storage class and compression.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -13,7 +14,15 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
-from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
+from tiering.backup.interface import (
+    LATEST,
+    Details,
+    RestoredStore,
+    RestoreRequest,
+    RestoreResult,
+    StoreBackups,
+    verify_objects,
+)
 from tiering.backup.plan.dumps import DumpedDatabase, DumpUse, parse_dump_manifest
 from tiering.backup.postgres.external_configuration import list_left_out
 from tiering.backup.postgres.logical.take import database_urls, describe_omitted, find_dump_tools, take_dump
@@ -62,7 +71,7 @@ class LogicalBackups(StoreBackups):
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details:
             manifest = read_manifest(self.catalogue, backup)
             with self._open_scratch(manifest) as urls:
-                remarks = self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH)
+                remarks = self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH, details)
                 table_bytes: dict[str, int] = {}
                 for dumped, url in zip(manifest, urls, strict=True):
                     with connect_autocommit(url, backup.backup_id) as connection:
@@ -70,6 +79,7 @@ class LogicalBackups(StoreBackups):
             details.update(compare_with_source(self.catalogue.vault, backup, table_bytes, "byte"))
             row_counts = _row_counts(manifest)
             details.update(databases=len(manifest), relations=len(row_counts), rows=sum(row_counts), remarks=remarks)
+            details.update(objects=len(backup.objects), bytes=backup.size_bytes)
         return details
 
     @override
@@ -181,14 +191,21 @@ class LogicalBackups(StoreBackups):
         return urls
 
     def _restore_databases(
-        self, backup: Backup, manifest: Sequence[DumpedDatabase], urls: Sequence[SecretStr], use: DumpUse
-    ) -> list[str]:
+        self, backup: Backup, manifest: Sequence[DumpedDatabase], urls: Sequence[SecretStr], use: DumpUse,
+        details: dict[str, object] | None = None,
+    ) -> list[str]:  # fmt: skip
+        """Restore every database, and return the remarks. With the `details` of a check, also verify every part."""
         tools = find_dump_tools(int(str(backup.facts["pg_dump_version"])))
         remarks = list[str]()
         for number, (dumped, url) in enumerate(zip(manifest, urls, strict=True)):
             parts = [part for part in backup.objects if part.name.startswith(f"{backup.prefix}dump-{number}.")]
-            archive = DumpArchive(tools, backup.backup_id, partial(self.catalogue.vault.stream, parts))
+            # pg_restore runs three times, and each run reads the table of contents from the first parts.
+            vault = self.catalogue.vault.for_one_check()
+            archive = DumpArchive(tools, backup.backup_id, partial(vault.stream, parts))
             remarks += restore_dump(archive, dumped, url, use, find_dump_tools)
+            if details is not None:
+                # pg_restore stops after the last entry that it needs, which may be before the last part.
+                verify_objects(vault, replace(backup, objects=tuple(parts)), details)
         if len(remarks) > _REMARKS_MAX:
             log.warning("restore of %s: %s", backup.backup_id, "; ".join(remarks[_REMARKS_MAX:]))
         return remarks[:_REMARKS_MAX]

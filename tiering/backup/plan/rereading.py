@@ -1,0 +1,29 @@
+"""Choose the old chunks that a check reads again, to find decay.
+
+Time is divided into cycles, and a chunk's name gives it a fixed position in each. A check reads the chunks whose
+positions have passed since the previous one. So each is read once per cycle, however often backups run.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Iterable
+from datetime import datetime
+
+from tiering.model.backup import MONTH, StoredObject
+
+
+def choose_rereads(
+    chunks: Iterable[StoredObject], since: datetime, until: datetime, monthly_percent: float
+) -> list[StoredObject]:
+    """Return the chunks whose turn comes after `since`, and not after `until`."""
+    cycles_per_second = monthly_percent / 100 / MONTH.total_seconds()
+    begin = since.timestamp() * cycles_per_second
+    end = until.timestamp() * cycles_per_second
+    due_chunks = []
+    for chunk in chunks:
+        position = zlib.crc32(chunk.name.encode()) / 2**32
+        if math.floor(end - position) > math.floor(begin - position):
+            due_chunks.append(chunk)
+    return due_chunks

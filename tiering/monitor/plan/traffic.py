@@ -1,0 +1,166 @@
+"""Price the downloads and the charges of the storage classes, and find the `test_restore` line that lowers the bill."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from urllib.parse import urlsplit
+
+from tiering.lifecycle.plan import GIB
+from tiering.model import Dataset, Form, Prices, StorageClass
+from tiering.model.backup import MONTH, BackupKind, BackupStrategy, SourceSizes, StoreName, StoreStrategy
+from tiering.model.text import format_bytes
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.monitor.plan.downloads import DownloadEstimator
+from tiering.policy.backups import proven_retention
+from tiering.policy.spans import add_span
+
+# Amazon S3's list prices in us-east-1, in USD. They apply where the policy file has none.
+AWS_DOWNLOAD_GIB = 0.09
+AWS_RETRIEVAL_GIB = {StorageClass.STANDARD_IA: 0.01, StorageClass.GLACIER_IR: 0.03, StorageClass.DEEP_ARCHIVE: 0.02}
+AWS_MINIMUM_DAYS = {StorageClass.STANDARD_IA: 30, StorageClass.GLACIER_IR: 90, StorageClass.DEEP_ARCHIVE: 180}
+
+_TEST_RESTORES = {"weekly sat 06:00 UTC": timedelta(days=7), "daily 06:00 UTC": timedelta(days=1)}
+_SAVING_MIN = 0.2
+_AGES_BEGIN = datetime(2024, 1, 1, tzinfo=UTC)
+
+ClassBytes = Mapping[tuple[str, str], int]
+"""(dataset, storage class) → the bytes of its lake objects or files."""
+
+
+@dataclass(frozen=True, slots=True)
+class MonthlyDownload:
+    """What is downloaded for one purpose. `cost` includes retrieval fees, and is 0 if the endpoint has no price."""
+
+    purpose: str
+    size_bytes: int
+    cost: float
+
+
+@dataclass(frozen=True, slots=True)
+class ClassCharges:
+    """What a storage class charges besides storage.
+
+    Attributes:
+        read_once: the retrieval fee for all of its bytes.
+        leaving_early: the monthly charge for objects that the policy moves on or expires within `minimum_days`.
+    """
+
+    storage_class: StorageClass
+    size_bytes: int
+    retrieval_gib: float
+    read_once: float
+    minimum_days: float
+    leaving_early: float
+
+
+def download_price(prices: Prices, location: str, url: str) -> float:
+    """Return the price per GiB from the `lake` or the `backups`, whose endpoint is `url`."""
+    is_aws = (urlsplit(url).hostname or "").endswith(".amazonaws.com")
+    default = AWS_DOWNLOAD_GIB if is_aws and prices.currency == "USD" else 0.0
+    return dict(prices.download_gib).get(location, default)
+
+
+def price_downloads(
+    estimator: DownloadEstimator, archive_bytes: float, lake_sizes: SourceSizes | None, *, vault_gib: float,
+    lake_gib: float,
+) -> list[MonthlyDownload]:  # fmt: skip
+    """Price the backups. `archive_bytes` is a month of WAL and oplog, which is read back when it is merged."""
+    copied_bytes = estimator.lake_copies(lake_sizes) if lake_sizes else 0.0
+    amounts = (
+        ("backups and test restores", estimator.all_checks(), vault_gib),
+        ("lake objects to back up", copied_bytes, lake_gib),
+        ("drills", estimator.drills(), vault_gib),
+        ("archivers and monitor", archive_bytes + estimator.monitor(), vault_gib),
+    )
+    return [MonthlyDownload(purpose, round(size), size / GIB * price) for purpose, size, price in amounts if size]
+
+
+def price_scrubs(
+    estimator: DownloadEstimator, datasets: Sequence[Dataset], stored: ClassBytes, prices: Prices, lake_gib: float
+) -> list[MonthlyDownload]:
+    """Price the scrubs, which read no files and no archive class, but pay the retrieval fee of STANDARD_IA."""
+    names = [dataset.name for dataset in datasets if dataset.form is not Form.FILES]
+    infrequent_bytes = sum(stored.get((name, StorageClass.STANDARD_IA), 0) for name in names)
+    readable_bytes = infrequent_bytes + sum(stored.get((name, StorageClass.STANDARD), 0) for name in names)
+    size_bytes = estimator.scrubs(readable_bytes)
+    if not size_bytes:
+        return []
+    fee_gib = _retrieval_price(prices, StorageClass.STANDARD_IA) * infrequent_bytes / readable_bytes
+    return [MonthlyDownload("scrubs", round(size_bytes), size_bytes / GIB * (lake_gib + fee_gib))]
+
+
+def price_classes(datasets: Sequence[Dataset], stored: ClassBytes, prices: Prices) -> list[ClassCharges]:
+    """Describe each colder class that has a price, and that the policy uses or that has objects."""
+    charges = []
+    for storage_class, default_days in AWS_MINIMUM_DAYS.items():
+        gib_month = dict(prices.gib_month).get(storage_class, 0.0)
+        minimum_days = dict(prices.minimum_days).get(storage_class, default_days)
+        size_bytes = 0
+        unused_bytes = 0.0
+        for dataset in datasets:
+            own_bytes = stored.get((dataset.name, storage_class), 0)
+            size_bytes += own_bytes
+            stay_days = _stay_days(dataset, storage_class)
+            if 0 < stay_days < minimum_days:
+                # At a steady rate, objects that have left are paid for as if they had stayed.
+                unused_bytes += own_bytes * (minimum_days / stay_days - 1)
+        is_used = size_bytes or any(storage_class in dict(dataset.storage) for dataset in datasets)
+        if gib_month and is_used:
+            fee_gib = _retrieval_price(prices, storage_class)
+            read_once = size_bytes / GIB * fee_gib
+            leaving_early = unused_bytes / GIB * gib_month
+            charges.append(ClassCharges(storage_class, size_bytes, fee_gib, read_once, minimum_days, leaving_early))
+    return charges
+
+
+def _retrieval_price(prices: Prices, storage_class: StorageClass) -> float:
+    default = AWS_RETRIEVAL_GIB[storage_class] if prices.currency == "USD" else 0.0
+    return dict(prices.retrieval_gib).get(storage_class, default)
+
+
+def _stay_days(dataset: Dataset, storage_class: StorageClass) -> float:
+    """Return how long the policy keeps an object in a class; 0 if it does not use the class, or sets no end."""
+    ages = dict(dataset.storage)
+    if storage_class not in ages:
+        return 0.0
+    arrival = add_span(_AGES_BEGIN, ages[storage_class])
+    times = [add_span(_AGES_BEGIN, age) for age in (*ages.values(), dataset.policy.retention) if age is not None]
+    departure = min((at for at in times if at > arrival), default=arrival)
+    return (departure - arrival) / timedelta(days=1)
+
+
+def check_traffic(
+    estimator: DownloadEstimator, strategy: BackupStrategy, prices: Prices, vault_gib: float
+) -> Iterator[DoctorRemark]:
+    """Report the stores whose checks cost more than their storage, if a `test_restore` line would lower that."""
+    gib_month = dict(prices.gib_month).get(StorageClass.STANDARD, 0.0)
+    for rules in strategy.stores:
+        sources = [sizes for sizes in estimator.sources if sizes.store is rules.store]
+        size_bytes = sum(map(estimator.checks, sources))
+        traffic = size_bytes / GIB * vault_gib
+        storage = sum(_retained_bytes(estimator, rules, sizes) for sizes in sources) / GIB * gib_month
+        if traffic <= storage:
+            continue
+        for schedule, interval in _TEST_RESTORES.items():
+            lower_bytes = sum(map(estimator.with_test_restores(rules.store, interval).checks, sources))
+            is_allowed = rules.retention[BackupKind.FULL] >= proven_retention(interval, rules.log_window)
+            if is_allowed and lower_bytes <= (1 - _SAVING_MIN) * size_bytes:
+                text = f"checks download {format_bytes(round(size_bytes))} a month for {traffic:.2f} {prices.currency}"
+                text += f", while storing the backups costs {storage:.2f}"
+                remedy = f"In backup_strategy.{rules.store}, write `test_restore: {schedule}`, which lowers that to"
+                remedy += f" {format_bytes(round(lower_bytes))}. If downloads are free, as in the bucket's own region,"
+                remedy += " write `download_gib: {backups: 0}` in prices."
+                yield DoctorRemark(str(rules.store), "traffic", DoctorVerdict.LIMIT, text, remedy)
+                break
+
+
+def _retained_bytes(estimator: DownloadEstimator, rules: StoreStrategy, sizes: SourceSizes) -> float:
+    """Return the size of a source's backups once its retention periods are full."""
+    if sizes.store in (StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION):
+        return sizes.full_bytes
+    size_bytes = 0.0
+    for kind, period in rules.retention.items():
+        size_bytes += sizes.stored_bytes.get(kind, 0) * estimator.count_backups(sizes, kind) * (period / MONTH)
+    return size_bytes
