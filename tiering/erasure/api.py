@@ -200,7 +200,7 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
     registry = read_registry(stores, is_synchronized=not dry_run)
     if not registry.requests:
         return []
-    with begin_operation(stores, Operation.REAPPLY_ERASURES, actor):
+    with begin_operation(stores, Operation.REAPPLY_ERASURES, actor, dry_run=dry_run):
         # A restore may have brought traces back to pieces that an interrupted search recorded as clean.
         if not dry_run:
             erasure_ledger.forget_scanned_pieces(stores.warm)

@@ -83,8 +83,9 @@ class Operation(Declaration, Enum):
 
     ERASE = "erase", Lock.ERASE, Before.HOLDS, _NEW_ANSWERS, "erase"
     FINISH_ERASURES = "finish erasures in", Lock.ERASE, Before.HOLDS, After.NOTHING
-    # These two run while the stores diverge. The commit that ends a reconciliation needs the cache and marks first.
-    REAPPLY_ERASURES = "reapply erasures to", Lock.ERASE, Before.NOTHING, After.NOTHING, "erase"
+    # A reconciliation passes these checks while the stores diverge, and reapplies the holds first.
+    REAPPLY_ERASURES = "reapply erasures to", Lock.ERASE, Before.HOLDS, After.NOTHING, "erase"
+    # It must own every store, also for a dry run. The cache and the marks precede its last commit.
     RECONCILE = "reconcile", Lock.RECONCILE, Before.NOTHING, After.NOTHING, "reconcile"
 
     # Each batch of an adoption invalidates its own keys.
