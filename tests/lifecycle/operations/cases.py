@@ -26,6 +26,7 @@ HOLD, ERASURE, DIVERGENCE, COPY = "a hold", "an open erasure", "diverged stores"
 CHANGES = frozenset({DIVERGENCE, COPY})
 DESTROYS = CHANGES | {HOLD}
 RESTORES = CHANGES | {ERASURE}
+REMEDIES = {"tiering take-over": "NotOwner", "tiering reconcile": "NotReconciled"}
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,12 @@ class Case:
                 return type(exc).__name__
             return ""
         result = site.tiering(*self.run, "--json")
-        return result.json.get("error", {"type": f"exit code {result.code}"})["type"] if result.code else ""
+        if not result.code:
+            return ""
+        if "error" in result.json:
+            return result.json["error"]["type"]
+        # A command for several datasets lists each one's message instead.
+        return next((name for text, name in REMEDIES.items() if text in result.out + result.err), result.err)
 
 
 def notes(ages, note, people=PEOPLE, dataset=TABLE):
@@ -134,6 +140,7 @@ def undo_deletes_of_table(site):
 
 def trim(site):
     site.ok(*TRIM)
+    site.gateway.stop()  # it has stores of its own, and a recall needs none
 
 
 AT = ("--at", TODAY)
@@ -184,9 +191,7 @@ CASES = {
     Operation.REPAIR: Case(repair_from_side_copy, RESTORES, notes([HOT + 1], "first")),
     Operation.ERASE: Case(("erase", "--user", "bert", "--reason", "a request", *AT), DESTROYS, WITHOUT_BERT),
     Operation.FINISH_ERASURES: Case(with_stores(finish_regions), CHANGES),
-    Operation.REAPPLY_ERASURES: Case(
-        with_stores(reapply_erasures), frozenset({HOLD, COPY}), WITHOUT_BERT, record_lost_erasure
-    ),
+    Operation.REAPPLY_ERASURES: Case(with_stores(reapply_erasures), DESTROYS, WITHOUT_BERT, record_lost_erasure),
     Operation.RECONCILE: Case(("reconcile", *AT), frozenset({COPY}), {}, diverge, is_readable=False),
     Operation.ADOPT: Case(("adopt", "copy"), frozenset({COPY}), {"adopted": 30}, is_platform=True),
     Operation.TRIM: Case(TRIM, CHANGES, {"trimmed": 13}, is_platform=True),
