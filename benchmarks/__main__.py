@@ -51,6 +51,7 @@ from benchmarks.moves import (
     round_trip,
     space,
     stream,
+    update,
     wide,
 )
 from benchmarks.released import client, compare, reads
@@ -87,6 +88,7 @@ GROUPS = tuple(
         wide,
         space,
         footprint_speed,
+        update,
         pgbackrest,
     )
     for group in module.GROUPS

@@ -21,6 +21,7 @@ from tiering import errors
 from tiering.deletion import api
 from tiering.deletion.condition import build_condition
 from tiering.deletion.repeat import repeat_delete
+from tiering.deletion.tables import TableDeletion
 from tiering.deletion.unit import _begin_delete, _delete_hot_rows, _rewrite_unit, delete_from_unit
 from tiering.lifecycle.integrity.marks import declare_divergence
 from tiering.lifecycle.plan.steps import MoveStep
@@ -78,24 +79,24 @@ def test_a_correction_that_was_merged_after_the_query_stays(notes):
 def test_hot_rows_that_have_moved_are_left_for_the_next_round(notes):
     notes.write(DUE)
     request, target = snapshot_anna(notes, DUE)
-    context, _ = _begin_delete(request, target)
+    context, _ = _begin_delete(request, target, TableDeletion())
     notes.move(Transition.HOT_TO_WARM)
 
-    assert _delete_hot_rows(context, target) is None
+    assert _delete_hot_rows(context, target, TableDeletion()) is None
 
 
 def test_a_new_hold_stops_each_step(notes):
     notes.correct(WARM)
     request, target = snapshot_anna(notes, WARM)
-    context, record = _begin_delete(request, target)
+    context, record = _begin_delete(request, target, TableDeletion())
     notes.hold(WARM)
 
     with pytest.raises(errors.HeldError):
-        _rewrite_unit(context, target, record)
+        _rewrite_unit(context, target, record, TableDeletion())
     with pytest.raises(errors.HeldError):
-        _delete_hot_rows(context, target)
+        _delete_hot_rows(context, target, TableDeletion())
     with pytest.raises(errors.HeldError):
-        _begin_delete(request, target)
+        _begin_delete(request, target, TableDeletion())
 
     assert notes.record(WARM).row_count == len(PEOPLE)
     assert notes.read(WARM) == CORRECTED
@@ -140,7 +141,7 @@ def test_a_running_move_keeps_its_unit(notes):
     request, target = snapshot_anna(notes, WARM)
 
     with notes.stores.ledger.lease(move_id, "another run"), pytest.raises(errors.LeaseHeld):
-        _begin_delete(request, target)
+        _begin_delete(request, target, TableDeletion())
 
     assert notes.state(move_id) is State.PLANNED
 
@@ -157,7 +158,7 @@ def test_an_open_move_keeps_the_other_rows_and_has_to_copy_them(notes, before, s
 
 
 def test_a_delete_without_its_trash_does_not_count_as_repeated(notes):
-    context, _ = _begin_delete(*snapshot_anna(notes, WARM))
+    context, _ = _begin_delete(*snapshot_anna(notes, WARM), TableDeletion())
 
     assert not repeat_delete(notes.stores, notes.dataset, context.record, TODAY, "test", has_older_hot_rows=False)
 
@@ -165,8 +166,8 @@ def test_a_delete_without_its_trash_does_not_count_as_repeated(notes):
 @pytest.mark.slow
 def test_a_repeated_delete_keeps_a_hot_row_and_reports_it(notes):
     request, target = snapshot_anna(notes, HOT)
-    context, _ = _begin_delete(request, target)
-    _delete_hot_rows(context, target)
+    context, _ = _begin_delete(request, target, TableDeletion())
+    _delete_hot_rows(context, target, TableDeletion())
     notes.write(HOT, ["anna"])
 
     assert not repeat_delete(notes.stores, notes.dataset, context.record, TODAY, "test", has_older_hot_rows=True)

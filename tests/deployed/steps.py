@@ -9,7 +9,7 @@ from functools import partial
 from dotenv import set_key
 
 from tests.deployed.cases import COLD_TIMES, HOT_AT, WARM_AT
-from tests.deployed.sources import Collection, Files
+from tests.deployed.sources import Collection, Files, Table
 from tests.support.servers.prefect_server import as_client
 from tests.support.setups.flow_runs import phrase_of, read_form, submit_form
 from tests.support.setups.rented_postgres import run_sql
@@ -53,6 +53,20 @@ def expire(project, name):
         source.name for source in project.case.sources
     }
     project.sql("DELETE FROM twin WHERE at = %s AND dataset = ANY(%s)", (expired_at, list(project.row_datasets)))
+
+
+def update(project, name):
+    """The deployment is a dry run unless that is turned off. Then each row is incremented once, in every tier."""
+    tables = {source.name for source in project.case.sources if isinstance(source, Table)}
+    for dataset in project.policies.datasets:
+        if dataset.name not in tables or dataset.parent or dataset.append_only:
+            continue
+        project.sql(f"ALTER TABLE {dataset.hot_table} ADD counter int DEFAULT 1")
+        statement = {"dataset": dataset.name, "assignments": ["counter = counter + 1"], "where": "true"}
+        for options, expected in (({}, 1), ({"dry_run": False}, 2)):
+            project.run_deployment(name, **statement, **options)
+            counters = project.ok("query", f"SELECT DISTINCT counter FROM {dataset.name}", "--json").json["rows"]
+            assert counters == [[expected]]
 
 
 def compact(project, name):
@@ -205,6 +219,7 @@ STEPS = {
     "compress": compress,
     "warm-to-cold": warm_to_cold,
     "expire": expire,
+    "update": update,
     "compact": compact,
     "scrub": repair_lake,
     "reconcile": repair_lake,

@@ -33,6 +33,17 @@ def test_a_hold_refuses_a_delete_until_it_is_lifted(shop):
     shop.shell.run("tiering delete orders --where 'id = 7' --yes")
 
 
+@follows("update", "Preview", "Update", "Undo")
+def test_an_update_is_previewed_applied_and_undone(shop):
+    before = shop.orders()
+    shop.shell.follow("update", "Preview")
+    assert shop.orders() == before
+    shop.shell.follow("update", "Update")
+    assert [row[0] for row in shop.orders() if row not in before] == list(range(7, len(before), 10))
+    shop.shell.follow("update", "Undo")
+    assert shop.orders() == before
+
+
 @follows("erasure", "1. Preview", "2. Erase", "3. Verify")
 def test_a_customer_is_erased(shop):
     others = [row for row in shop.orders() if "u-4711" not in row]

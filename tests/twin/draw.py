@@ -12,13 +12,18 @@ from tests.twin import operations as op
 from tests.twin.columns import KEY_TYPES, TYPES
 from tests.twin.fields import TIME_FORMATS
 from tests.twin.migrations import MIGRATIONS
+from tests.twin.updates import INTERRUPTIONS
 from tests.twin.world import SETTINGS
 
-FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys")
+FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys", "updates")
 """The form `views` has `cold_rows: read`, on each of the three forms of tables in turn. The form `keys` is `rows`
-with each kind of time-ordered key, and with views for every third seed."""
+with each kind of time-ordered key, and with views for every third seed. The form `updates` has `tiering update` on each
+of the three in turn, with views for every fourth seed."""
 
 COLUMNS = 9
+READS_PER_UPDATE = 12
+CHANGES_MAX = 40
+"""An update of a few units commits or uploads about this often."""
 READS_PER_CHANGE = 11
 READS_PER_MIGRATION = 80
 VIEW_READS_FACTOR = 4
@@ -29,13 +34,15 @@ def draw_history(form, seed, reads):
     """Draw a history with this many reads. Its units grow older as it proceeds, so that each is read in every tier."""
     random = Random(f"{form} {seed}")
     has_views = form == "views"
+    has_updates = form == "updates"
     times = list(existing.TIMES)
     if form == "keys":
         form = "rows"
         times = list(keys.TIMES)
         has_views = seed % 3 == 2
-    elif has_views:
+    elif has_views or has_updates:
         form = ("tables", *existing.LAYOUTS)[seed % 3]
+        has_views |= seed % 4 == 3
     setup = _draw_table(random, seed) if form != "documents" else _draw_collection(seed)
     writes = tables.WRITES if form != "documents" else documents.WRITES
     readers = (table_reads if form != "documents" else document_reads).READERS
@@ -54,9 +61,12 @@ def draw_history(form, seed, reads):
         setup = replace(setup, settings=tuple(Random(f"settings {form} {seed}").sample(list(SETTINGS), 4)))
     changes = [_draw_change(random, form, writes) for _ in range(reads // READS_PER_CHANGE)]
     changes = _interleave(random, changes, _draw_moves(random, form))
-    if form != "documents":
+    if has_updates:  # the copy of a database lacks its settings
+        setup = replace(setup, has_subject=True, settings=())
+        _insert_updates(random, changes, max(2, reads // READS_PER_UPDATE), writes)
+    elif form != "documents":
         _insert_migrations(random, changes, reads // READS_PER_MIGRATION)
-    if form in existing.LAYOUTS:
+    if form in existing.LAYOUTS and not has_updates:
         _insert_drop(Random(f"drop {form} {seed}"), changes)
         changes.append([op.DeleteReferenced(random.choice(op.MARKETS)), op.Move("hot-to-warm", 1)])
     if has_views:
@@ -89,6 +99,25 @@ def _insert_migrations(random, groups, count):
         if change == "truncate":
             group += [*_draw_first_rows(random), op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0)]
         groups.insert(random.randint(len(groups) // 8, len(groups)), group)
+
+
+def _insert_updates(random, groups, count, writes):
+    """Insert updates, mostly after the first moves and behind late rows. Some are undone after a further change."""
+    erasure_number = random.randrange(count)
+    for number in range(count):
+        first, last = random.choice((_draw_days(random, None), (op.DAYS[0], op.DAYS[-1])))
+        interruption = random.choice(INTERRUPTIONS) if random.random() < 0.5 else ""
+        change = random.randint(1, CHANGES_MAX) if interruption else 0
+        group = [op.Write("upsert", first, _draw_slots(random, 1, 4), _draw_seed(random))]
+        group.append(op.Update(first, last, _draw_seed(random), interruption, change))
+        if number == erasure_number:
+            group.append(op.Erase())
+        elif random.random() < 0.2:
+            group = [op.Backup(), *group, op.Restore()]
+        if random.random() < 0.5:
+            group += [_draw_change(random, "documents", writes), op.Move("merge", 2)][: random.randint(0, 2)]
+            group.append(op.UndoUpdate(random.randint(1, CHANGES_MAX) if random.random() < 0.3 else 0))
+        groups.insert(random.randint(len(groups) // 4, len(groups)), group)
 
 
 def _insert_drop(random, groups):

@@ -35,6 +35,7 @@ class Table:
         on_delete: the action of its foreign key, if it has one.
         long_bytes: the size of a quarter of the `text`, `bytea` and `jsonb` values.
         settings: of its databases, as names in `SETTINGS` of world.py.
+        has_subject: its symbols are people, who can be erased.
     """
 
     databases: int
@@ -48,6 +49,7 @@ class Table:
     on_delete: str = ""
     long_bytes: int = 0
     settings: tuple[str, ...] = ()
+    has_subject: bool = False
 
 
 @dataclass(frozen=True)
@@ -85,6 +87,40 @@ class Delete:
 @dataclass(frozen=True)
 class UndoDelete:
     """Undo a deletion, if nothing but reads has followed it."""
+
+
+@dataclass(frozen=True)
+class Update:
+    """Update some rows of the days up to `last`. One of `INTERRUPTIONS` in updates.py precedes its n-th `change`."""
+
+    day: int
+    last: int
+    seed: int
+    interruption: str = ""
+    change: int = 0
+    by_flow: bool = False
+
+
+@dataclass(frozen=True)
+class UndoUpdate:
+    """Undo the last update that stands, whatever was written since. It is first killed before its n-th `change`."""
+
+    change: int = 0
+
+
+@dataclass(frozen=True)
+class Erase:
+    """Erase the second symbol, which is not written again."""
+
+
+@dataclass(frozen=True)
+class Backup:
+    """Copy the PostgreSQL databases."""
+
+
+@dataclass(frozen=True)
+class Restore:
+    """Return to that copy, and reconcile."""
 
 
 @dataclass(frozen=True)

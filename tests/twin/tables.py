@@ -13,8 +13,8 @@ from tests.twin.columns import CREATE_TYPES, TYPES, choose, listed, literal, quo
 from tests.twin.migrations import follow_remedy, run_migration
 from tests.twin.pair import REFUSED, Failed, Pair, place_of
 from tests.twin.queries import compare_all_rows
+from tests.twin.updates import ERASED_SYMBOL, TWIN, Updates
 
-TWIN = "twin"
 KEY = ("symbol", "ts", "n")
 NAMES = (*(f"c{number}" for number in range(11)), "Odd Name")
 """Few enough that a new column often gets the name of one that was dropped or renamed."""
@@ -36,7 +36,7 @@ WRITES = {
 """The ways to write, with their weights. The first six are SQL statements on the hot table."""
 
 
-class Tables(Pair):
+class Tables(Updates, Pair):
     """The dataset is named as the cache keys of bars need it.
 
     Attributes:
@@ -69,8 +69,14 @@ class Tables(Pair):
         body = f"({listed}, PRIMARY KEY (symbol, ts, n))"
         world.execute(f"CREATE TABLE {TWIN} {body}")
         entry = {"time_column": "ts", "key": KEY, "late": setup.late, "cold_rows": setup.cold_rows}
+        if setup.has_subject:
+            entry["subject"] = "symbol"
         world.alter_databases(setup.settings)
         world.install(self.name, entry | self.create_hot(body), time_of(0))
+
+    def step(self, operation):
+        super().step(operation)
+        self.forget_history(operation)
 
     def create_hot(self, body):
         """Create the hot table, and return further keys of its dataset."""
@@ -104,6 +110,10 @@ class Tables(Pair):
     # -- writes -------------------------------------------------------------------------------------------------
 
     def write(self, way, day, slots, seed, is_partial):
+        if self.is_erased:
+            slots = [slot for slot in slots if self.place_of(day, slot)[0] != ERASED_SYMBOL]
+            if not slots:
+                return False
         if way == "archival":
             self.confirm_values()
         random = Random(seed)
@@ -119,6 +129,7 @@ class Tables(Pair):
             self._load(way, rows, facts)
         else:
             self._write_values(way, rows, facts)
+        return True
 
     def _choose_row(self, day, slot, given, seed, options):
         """Choose a row, as PostgreSQL's text. A value does not depend on the other columns, which helps shrinking."""

@@ -14,6 +14,7 @@ from tests.twin.columns import TYPES
 from tests.twin.compare import require_same
 from tests.twin.draw import FORMS, draw_history
 from tests.twin.migrations import MIGRATIONS
+from tests.twin.updates import INTERRUPTIONS
 from tests.twin.world import SETTINGS
 
 
@@ -76,6 +77,18 @@ def test_both_the_flow_and_the_command_are_drawn(form):
     drawn = [operation for seed in range(10) for operation in draw_history(form, seed, 10).operations]
     for kind in (op.Move, op.Compact, op.Rehydrate, op.Sweep):
         assert {operation.by_flow for operation in drawn if isinstance(operation, kind)} == {False, True}
+
+
+def test_updates_are_drawn_in_every_layout_with_every_interruption():
+    histories = [draw_history("updates", seed, 250) for seed in range(6)]
+    drawn = [operation for history in histories for operation in history.operations]
+    updates = [operation for operation in drawn if isinstance(operation, op.Update)]
+    assert {update.interruption for update in updates} == {"", *INTERRUPTIONS}
+    assert {update.by_flow for update in updates if not update.interruption} == {False, True}
+    assert {op.UndoUpdate, op.Erase, op.Restore, op.Delete, op.UndoDelete, op.Move} <= set(map(type, drawn))
+    assert {history.world.layout for history in histories} == {"", "partitions", "rows"}
+    assert {history.world.databases for history in histories} == {1, 2}
+    assert "read" in {history.world.cold_rows for history in histories}
 
 
 def test_every_column_type_is_drawn():

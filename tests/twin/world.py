@@ -69,6 +69,7 @@ class TwinEnvironment(SharedServerEnvironment):
         self._open = ExitStack()
         self._redis = self._open.enter_context(Redis.from_url(self._redis_url))
         self._loop = self._open.enter_context(start_blocking_portal())
+        self._connections = self._open.enter_context(ExitStack())
         self.postgres = {}
 
     def open(self):
@@ -76,9 +77,13 @@ class TwinEnvironment(SharedServerEnvironment):
             self._administer("CREATE DATABASE {} STRATEGY file_copy", database)
         self.site = self._open_region(EAST)
         self.clear_cache()
+        self._connect_twin()
+
+    def _connect_twin(self):
+        self.postgres = {}
         for side in self.databases:
             self.postgres[side] = self.call(_connect, self.site.setting(f"{side}_pg_url"))
-            self._open.callback(self.call, self.postgres[side].close)
+            self._connections.callback(self.call, self.postgres[side].close)
         self.postgres.setdefault("warm", self.postgres["hot"])
 
     def alter_databases(self, names):
@@ -96,9 +101,34 @@ class TwinEnvironment(SharedServerEnvironment):
         entry = {"class": "market_data", "unit": "1d"} | entry
         (self.directory / "policies.yaml").write_text(f"{POLICY}  {name}: {json.dumps(entry)}\n")
         self.site.ok("install", "--at", at)
+        self._open_client()
+
+    def _open_client(self):
         with self.site.entered():
-            self.access = self._open.enter_context(self._loop.wrap_async_context_manager(open_access(budgets=PATIENT)))
+            client = self._loop.wrap_async_context_manager(open_access(budgets=PATIENT))
+            self.access = self._connections.enter_context(client)
         self.call(until_values_are_taken, self.access)
+
+    def back_up_postgres(self):
+        self._copy_databases("{}", "{}-backup")
+
+    def restore_postgres(self, sides=None):
+        self._copy_databases("{}-backup", "{}", sides)
+
+    def _copy_databases(self, source, target, sides=None):
+        """Nobody may be connected to a database that is copied."""
+        has_lake_service = self.lake_service.counts is not None
+        self._connections.close()
+        self.disconnect()
+        vars(self).pop("catalog", None)
+        for database in map(self.databases.get, sides or self.databases):
+            ending = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE datname = %s"
+            self.cluster.query(ending, database)
+            self._copy_database(source.format(database), target.format(database))
+        self._connect_twin()
+        self._open_client()
+        if has_lake_service:
+            self.lake_service.start(self.site)
 
     def close(self):
         self._open.close()
@@ -133,7 +163,7 @@ class TwinEnvironment(SharedServerEnvironment):
         ):
             properties[f"s3.{name}"] = self.site.setting(f"s3_{setting}")
         catalog = SqlCatalog("tiering", **properties)
-        self._open.callback(catalog.engine.dispose)
+        self._connections.callback(catalog.engine.dispose)
         return catalog
 
 

@@ -71,6 +71,7 @@ SECTIONS = {
     "Retain and delete data": {
         "hold": "lifecycle.holds:hold_app",
         "delete": "deletion:delete",
+        "update": "deletion:update",
         "discard": "deletion:discard",
         "erase": "erasure:erase",
         "sweep": "lifecycle.maintenance:sweep",

@@ -111,11 +111,11 @@ def is_interactive() -> bool:
     return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def confirm_deletion(question: str) -> None:
+def confirm_deletion(question: str, verb: str = "deleted") -> None:
     """Ask a question, and exit with 1 unless the answer is yes."""
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        output.exit_on_problems(["Cancelled; nothing was deleted."])
+        output.exit_on_problems([f"Cancelled; nothing was {verb}."])
 
 
 def confirm_sessions(context: typer.Context) -> bool:

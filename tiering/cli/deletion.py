@@ -1,4 +1,4 @@
-"""The commands `delete`, for the rows that satisfy a condition, and `discard`, for those of a dropped table."""
+"""The commands `delete` and `update`, for the rows that satisfy a condition, and `discard`, for a dropped table's."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tiering.deletion.plan import Deleted, span_of
 from tiering.model.text import format_time, plural
 
 if TYPE_CHECKING:
-    from tiering.deletion import DeleteCondition
+    from tiering.deletion import DeleteCondition, SelectedUpdate
     from tiering.deletion.api import SelectedRows
 
 EXAMPLES = 5
@@ -61,7 +61,7 @@ def delete(
             selection = api.select_rows(stores, condition.dataset, condition.find_keys)
         result = selection.summary()
         if rows_max is not None and result.row_count > rows_max and not dry_run:
-            output.emit(_result_document(result, dry_run=True), as_json, _units_table("would be deleted", result))
+            output.emit(_result_document(result, dry_run=True), as_json, _units_table("would be deleted from", result))
             output.exit_on_problems(
                 [f"{plural(result.row_count, 'row')} is more than --max-rows; nothing was deleted."]
             )
@@ -76,11 +76,78 @@ def delete(
             _preview_and_confirm(condition, selection)
         with output.progress(f"delete from {dataset}", len(result.units)) as advance:
             result = api.delete(stores, selection, now, actor(), reason, lambda unit: advance(1, unit))
-    output.emit(_result_document(result, dry_run=False), as_json, _units_table("deleted", result))
+    output.emit(_result_document(result, dry_run=False), as_json, _units_table("deleted from", result))
     if result.undo_until:
         output.note(
             f"Until {format_time(result.undo_until)}, `tiering undo --delete {result.number}` brings them back."
         )
+
+
+def update(
+    dataset: Annotated[str, typer.Argument(help="The table to update.")],
+    assignments: Annotated[
+        list[str], typer.Option("--set", metavar="<column = expression>", help="A new value; one for each column.")
+    ],
+    where: Annotated[str, typer.Option("--where", metavar="<condition>", help="Which rows, as after WHERE in SQL.")],
+    reason: Annotated[
+        str, typer.Option("--reason", help="For the audit trail, where it stays; do not name a person.")
+    ] = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the rows, and show a few values.")] = False,
+    rows_max: Annotated[
+        int | None, typer.Option("--max-rows", min=0, help="Change nothing if more rows satisfy the condition.")
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation on a terminal.")] = False,
+    at: At = None,
+    as_json: Json = False,
+) -> None:
+    """Update the rows of a table that satisfy a condition, in every tier.
+
+    PostgreSQL evaluates the expressions, and only the units that have such rows are rewritten. `tiering undo --update`
+    restores the old values within the undo window. On a terminal it shows some values and asks first. After a crash,
+    run the same command again: no row is changed twice. See docs/runbooks/update.md.
+
+    Examples:
+        tiering update market_bars --set "close = close / 2" --where "symbol = 'AAPL'" --dry-run
+        tiering update market_bars --set "close = close / 2" --where "symbol = 'AAPL'" --reason "split"
+    """
+    from tiering.deletion import UpdateStatement, parse_assignments, select_update, update_rows
+    from tiering.lifecycle.integrity import warn_if_diverged
+    from tiering.lifecycle.planning import require_dataset
+
+    statement = UpdateStatement(parse_assignments(dataset, assignments), where, reason)
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
+        with output.progress(f"search {dataset}"):
+            selected = select_update(
+                stores, require_dataset(stores, dataset), statement, now, None if dry_run else rows_max
+            )
+        result = selected.rows.summary()
+        if selected.number:
+            output.note(f"This continues update {selected.number}. The rows that it has changed are not counted.")
+        if dry_run:
+            warn_if_diverged(stores)
+            _show_update_preview(selected, as_json)
+            return
+        if result.row_count and not yes and is_interactive():
+            with redirect_stdout(sys.stderr):  # stdout is for the result
+                _show_update_preview(selected, False)
+            confirm_deletion(f"Update {plural(result.row_count, 'row')} of {dataset}?", "updated")
+        with output.progress(f"update {dataset}", len(result.units)) as advance:
+            result = update_rows(stores, selected, now, actor(), lambda unit: advance(1, unit))
+    output.emit(_result_document(result, dry_run=False), as_json, _units_table("updated in", result))
+    if result.undo_until:
+        until = format_time(result.undo_until)
+        output.note(f"Until {until}, `tiering undo --update {result.number}` restores the old values.")
+
+
+def _show_update_preview(selected: SelectedUpdate, as_json: bool) -> None:
+    result = selected.rows.summary()
+    values = selected.sample_values()
+    tables = (
+        [output.Table("the first values", ["key", "column", "old", "new"], values, keep_empty=True)] if values else []
+    )
+    document = _result_document(result, dry_run=True) | {"values": [value._asdict() for value in values]}
+    output.emit(document, as_json, _units_table("would be updated in", result), *tables)
 
 
 def discard(
@@ -134,7 +201,7 @@ def _units_table(verb: str, result: Deleted) -> output.Table:
         half = UNITS_SHOWN_MAX // 2
         others = result.units[half:-half]
         rows[half:-half] = [(plural(len(others), "more unit"), "", sum(unit.row_count for unit in others))]
-    title = f"{verb} from {result.dataset}: {plural(result.row_count, 'row')} in {plural(len(result.units), 'unit')}"
+    title = f"{verb} {result.dataset}: {plural(result.row_count, 'row')} in {plural(len(result.units), 'unit')}"
     return output.Table(title, ["unit", "tier", "rows"], rows)
 
 
@@ -144,7 +211,7 @@ def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: 
     examples = condition.sample_rows(EXAMPLES, span_of(first_keys)) if first_keys else []
     tables = [output.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
     document = _result_document(result, dry_run=True) | {"examples": examples}
-    output.emit(document, as_json, _units_table("would be deleted", result), *tables)
+    output.emit(document, as_json, _units_table("would be deleted from", result), *tables)
 
 
 def _preview_and_confirm(condition: DeleteCondition, selection: SelectedRows) -> None:

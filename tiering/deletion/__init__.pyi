@@ -9,3 +9,9 @@ from .tenants.expire import expire_tenants as expire_tenants
 from .undo_selection import UndoSelection as UndoSelection
 from .undo_selection import preview_undo as preview_undo
 from .undo_selection import undo_selected as undo_selected
+from .updates.api import SelectedUpdate as SelectedUpdate
+from .updates.api import UpdateStatement as UpdateStatement
+from .updates.api import parse_assignments as parse_assignments
+from .updates.api import select_update as select_update
+from .updates.api import update_rows as update_rows
+from .updates.undo import repeat_update as repeat_update

@@ -91,17 +91,24 @@ def select_rows(
 ) -> SelectedRows:
     """Find the rows to delete, which are known to be in `span`. Read-only. Raises DocumentConflict."""
     require_deletable(dataset)
+    selection = find_rows(stores, dataset, find, span)
+    keys = selection.keys
+    deletion_effects_of(dataset).require_no_conflict(
+        stores, dataset, (key for unit in keys for key in keys[unit]), span
+    )
+    if dataset.children:
+        require_whole_family(stores, dataset, keys)
+    return selection
+
+
+def find_rows(stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)) -> SelectedRows:
+    """Find rows, and assign them to their units. Read-only."""
     require_definition(stores, dataset)
     records = _read_unit_records(stores, dataset)
     bounds = deletion_effects_of(dataset).hot_bounds(stores, dataset)
     bounds |= {begin: record.unit.end for begin, record in records.items()}
     known_units = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
     keys = plan.group_by_unit(dataset, known_units, find(None))
-    deletion_effects_of(dataset).require_no_conflict(
-        stores, dataset, (key for unit in keys for key in keys[unit]), span
-    )
-    if dataset.children:
-        require_whole_family(stores, dataset, keys)
     return SelectedRows(dataset, find, keys, known_units, records, span)
 
 
@@ -109,31 +116,33 @@ def _read_unit_records(stores: Stores, dataset: Dataset) -> dict[datetime, UnitR
     return {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
 
 
-def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) -> None:
-    """Refuse a delete of which any part is forbidden. Read-only.
+def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime, action: str = "delete") -> None:
+    """Refuse a delete, or an "update", of which any part is forbidden. Read-only.
 
     Raises:
         HeldError: a selected row is under a legal hold, or is the only copy of a trimmed document.
         ObjectLocked: a selected row's unit is under object lock.
     """
     name = selection.dataset.name
+    operation = "delete from" if action == "delete" else action
+    remedy = f"Nothing was {action}d. Leave those rows out of the condition, or"
     holds = read_holds(stores, selection.dataset)
     if held_units := sorted(unit for unit in selection.keys if holds.reason_for(unit)):
         cause = f"{_describe_units(held_units)} under legal hold: {holds.reason_for(held_units[0])}"
-        hint = "Nothing was deleted. Leave those rows out of the condition, or lift the hold: `tiering hold lift`."
-        raise errors.HeldError("delete from", name, cause, hint)
+        raise errors.HeldError(operation, name, cause, f"{remedy} lift the hold: `tiering hold lift`.")
     load_platform().require_deletable_rows(stores, selection.dataset, selection.keys, now)
-    cold = _cold_records(selection.keys, selection.homes)
+    cold = list_cold_records(selection.keys, selection.homes)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):
         locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}
         if locked_units := {unit: until for unit, until in locks.items() if until and until > now}:
             until = max(locked_units.values())
             cause = f"{_describe_units(sorted(locked_units))} under object lock until {format_time(until)}"
-            hint = "Nothing was deleted. Leave those rows out of the condition, or delete them when the lock has ended."
-            raise errors.ObjectLocked("delete from", name, cause, hint, until=until)
+            hint = f"{remedy} {action} them when the lock has ended."
+            raise errors.ObjectLocked(operation, name, cause, hint, until=until)
 
 
-def _cold_records(units: Collection[Unit], records: Mapping[datetime, UnitRecord]) -> list[UnitRecord]:
+def list_cold_records(units: Collection[Unit], records: Mapping[datetime, UnitRecord]) -> list[UnitRecord]:
+    """List the records of those units that are in the lake."""
     return [record for unit in units if (record := records.get(unit.begin)) and record.tier is Tier.COLD]
 
 
@@ -164,7 +173,7 @@ def delete(
     dataset = selection.dataset
     with begin_operation(stores, Operation.DELETE, actor, [dataset]):
         require_unprotected(stores, selection, now)
-        require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
+        require_all_readable(stores, list_cold_records(selection.keys, selection.homes), now)
         for member in dataset.family:
             lifecycle.finish_interrupted_moves(stores, member, now, actor)
         if not selection.keys:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, ClassVar
 
 import pyarrow as pa
 from typing_extensions import override
@@ -85,9 +85,13 @@ def build_condition(stores: Stores, dataset: Dataset, text: str, now: datetime) 
 class TableCondition(DeleteCondition):
     """Selects the rows that PostgreSQL's DELETE would."""
 
+    operation: ClassVar[str] = "delete from"
+
     @override
     def find_keys(self, span: Span | None) -> SelectedKeys:
-        chunks = self._query(key_expressions(self.stores, self.dataset), span)
+        return self._read_keys(self._query(key_expressions(self.stores, self.dataset), span))
+
+    def _read_keys(self, chunks: Sequence[pa.Table]) -> SelectedKeys:
         batches = [batch for chunk in chunks for batch in chunk.to_batches()]
         keys: Iterable[bytes] = (key for batch in batches for key in encode_keys(batch.columns[1:]))
         if self.dataset.append_only:
@@ -99,10 +103,13 @@ class TableCondition(DeleteCondition):
     def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
         names = [column.name for column in read_layout(self.stores, self.dataset).live]
         texts = [f"left({quote_identifier(name)}::text, {SAMPLE_CHARACTERS_MAX})" for name in names]
-        chunks = self._query(texts, span, f"ORDER BY 1 LIMIT {count:d}")
+        return [dict(zip(names, row, strict=True)) for row in self._query_first_rows(texts, count, span)]
+
+    def _query_first_rows(self, expressions: Sequence[str], count: int, span: Span | None) -> list[tuple[Any, ...]]:
+        chunks = self._query(expressions, span, f"ORDER BY 1 LIMIT {count:d}")
         rows = [row for chunk in chunks for row in _list_rows(chunk.columns)]
         rows.sort(key=lambda row: _time_of_micros(row[0]) or LATEST)
-        return [dict(zip(names, row[1:], strict=True)) for row in rows[:count]]
+        return [row[1:] for row in rows[:count]]
 
     def _query(self, expressions: Sequence[str], span: Span | None, order: str = "") -> list[pa.Table]:
         """Select each row's time in microseconds, and some expressions."""
@@ -119,7 +126,7 @@ class TableCondition(DeleteCondition):
                 f'`tiering query --engine postgres "SELECT * FROM {self.dataset.name} WHERE …"`.'
             )
             cause = exc.cause.replace("argument of CASE/WHEN", "a condition")
-            raise BadQuery("delete from", self.dataset.name, cause, hint) from exc
+            raise BadQuery(self.operation, self.dataset.name, cause, hint) from exc
 
 
 def key_expressions(stores: Stores, dataset: Dataset) -> list[str]:

@@ -20,6 +20,12 @@ from tiering.stores.opening import Stores
 class DeletionEffects(Protocol):
     """The effects of a delete and its undo on one unit. `connection` is the ledger's open transaction."""
 
+    operation: str = "delete from"
+    """Its name in errors."""
+    action: str = "delete"
+    """Its name in the audit trail."""
+    noun: str = "a delete"
+
     def describe_direct_delete(self, dataset: Dataset) -> str:
         """Say where and how to delete from a dataset that does not move."""
 

@@ -34,12 +34,12 @@ class UnitCount:
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """The result of a delete or of its dry run.
+    """The result of a delete or an update, or of its dry run.
 
     Attributes:
         units: those that had selected rows, oldest first.
-        number: identifies the delete for `tiering undo --delete`; None if nothing was changed.
-        undo_until: when the sweep may destroy the deleted rows.
+        number: identifies it for `tiering undo`; None if nothing was changed.
+        undo_until: when the sweep may destroy the deleted rows or the old values.
     """
 
     dataset: str

@@ -17,7 +17,7 @@ from tiering.deletion.plan import Span
 from tiering.deletion.request import DeleteRequest, DeleteSelection, TrashedRows
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.lifecycle import MoveContext, fingerprint_relation, install_dataset, require_equal_fingerprints
-from tiering.lifecycle.lake import open_rewrite, warm_relation, write_verified_file
+from tiering.lifecycle.lake import FileRewrite, open_rewrite, warm_relation, write_verified_file
 from tiering.lifecycle.schema import (
     ColumnLayout,
     initial_defaults,
@@ -121,8 +121,9 @@ class TableDeletion(DeletionEffects):
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
+        store, trash_table = self.locate_trash(context)
         with context.hot_transaction(connection) as hot:
-            trash.set_size(connection, "hot", _trash_table(context), partitions.size_bytes(hot, _trash_table(context)))
+            trash.set_size(connection, store, trash_table, partitions.size_bytes(hot, trash_table))
         stage = partitions.stage_table(context.unit, "rows")
         _unit_rows(context, connection).drop_stage(partitions.stage_table(context.unit, "late"))
         if context.record.row_count:
@@ -206,67 +207,87 @@ def _connect_with_keys(context: MoveContext, target: DeleteSelection) -> Iterato
         yield connection
 
 
-def _rewrite_cold_unit(
-    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
-) -> MoveRecord | None:
-    columns = context.stored_columns()
+def divide_cold_rows(
+    context: MoveContext, target: DeleteSelection, rewrite: FileRewrite, selected_rows: Stage
+) -> Iterator[pa.RecordBatch] | None:
+    """Return a file's other rows, whose reading copies the selected ones to a table. None if it has none of those."""
     written_bytes = 0
 
-    def keep_deleted_rows(batch: pa.RecordBatch) -> None:
+    def copy_selected_rows(batch: pa.RecordBatch) -> None:
         nonlocal written_bytes
         written_bytes += int(row_sizes(batch).sum())
         # A few rows are no bulk write, so a stale replication slot does not hold them up.
-        with deleted_rows.transaction(is_paced=written_bytes > WRITE_BYTES) as connection:
-            write_rows(connection, identifier(deleted_rows.table), columns, [batch])
+        with selected_rows.transaction(is_paced=written_bytes > WRITE_BYTES) as connection:
+            write_rows(connection, identifier(selected_rows.table), rewrite.columns, [batch])
 
-    with open_rewrite(context, old_copy, columns) as rewrite:
-        with _connect_with_keys(context, target) as connection:
-            rows = _unit_rows(context, connection)
-            like = partitions.warm_parent(context.dataset.name) if context.dataset.append_only else KEYS
-            positions = find_matching_positions(connection, rewrite, KEYS, rows.selected_condition(), rows.key, like)
-        if not positions:
-            return None
+    with _connect_with_keys(context, target) as connection:
+        rows = _unit_rows(context, connection)
+        like = partitions.warm_parent(context.dataset.name) if context.dataset.append_only else KEYS
+        positions = find_matching_positions(connection, rewrite, KEYS, rows.selected_condition(), rows.key, like)
+    return rewrite.without_rows(select_positions(positions), copy_selected_rows) if positions else None
+
+
+def _rewrite_cold_unit(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+) -> MoveRecord | None:
+    with open_rewrite(context, old_copy, context.stored_columns()) as rewrite:
         all_rows = rewrite.expected
-        kept_rows = rewrite.without_rows(select_positions(positions), keep_deleted_rows)
+        kept_rows = divide_cold_rows(context, target, rewrite, deleted_rows)
+        if kept_rows is None:
+            return None
         record = write_verified_file(context, rewrite, kept_rows)
     _verify_parts(context, all_rows, rewrite.expected, deleted_rows)
     return record
 
 
-def _rewrite_warm_unit(
-    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
-) -> MoveRecord | None:
+def divide_warm_rows(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, selected_rows: Stage
+) -> tuple[Stage, int, int] | None:
+    """Copy a warm unit's selected rows to a table, and the others to a new stage table.
+
+    Returns:
+        That stage table, its row count, and the number of selected rows. None if there are none of those.
+    """
     columns = context.stored_columns()
-    relation = warm_relation(context, columns)
-    split = split_relation(context.stores.warm, relation, str(context.unit))
-    deleted_count = 0
+    split = split_relation(context.stores.warm, warm_relation(context, columns), str(context.unit))
+    selected_count = 0
     with _connect_with_keys(context, target) as connection:
         rows = replace(_unit_rows(context, connection), columns=[column.name for column in columns])
         for piece in split.pieces:
-            deleted_rows.pacer.wait()
+            selected_rows.pacer.wait()
             with connection:
-                deleted_count += rows.copy_selected_rows(piece.relation, deleted_rows.table)
+                selected_count += rows.copy_selected_rows(piece.relation, selected_rows.table)
                 split.require_unchanged(connection)
-    if not deleted_count:
+    if not selected_count:
         return None
-    stage, row_count = stage_kept_rows(context, old_copy, partial(rows.without_keys_of, deleted_rows.table))
+    stage, row_count = stage_kept_rows(context, old_copy, partial(rows.without_keys_of, selected_rows.table))
+    return stage, row_count, selected_count
+
+
+def _rewrite_warm_unit(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+) -> MoveRecord | None:
+    parts = divide_warm_rows(context, target, old_copy, deleted_rows)
+    if parts is None:
+        return None
+    stage, row_count, deleted_count = parts
     if row_count:  # rows that the old copy has lost stay in the count, so that `fsck` still finds the loss
         row_count = max(row_count, old_copy.row_count - deleted_count)
     analyze_stage(stage)
     context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count))
-    _verify_parts(
-        context, _fingerprint(context, relation), _fingerprint(context, identifier(stage.table)), deleted_rows
-    )
+    all_rows = fingerprint_stored_rows(context, warm_relation(context, context.stored_columns()))
+    _verify_parts(context, all_rows, fingerprint_stored_rows(context, identifier(stage.table)), deleted_rows)
     return context.mark_verified()
 
 
 def _verify_parts(context: MoveContext, all_rows: Fingerprint, kept_rows: Fingerprint, deleted_rows: Stage) -> None:
     """Verify that each old row is either in the new copy, or on its way to the trash."""
-    both_parts = kept_rows + _fingerprint(context, identifier(deleted_rows.table))
+    both_parts = kept_rows + fingerprint_stored_rows(context, identifier(deleted_rows.table))
     require_equal_fingerprints(f"{context.unit} (remaining and deleted rows)", all_rows, both_parts)
 
 
-def _fingerprint(context: MoveContext, relation: sql.Composable) -> Fingerprint:
+def fingerprint_stored_rows(context: MoveContext, relation: sql.Composable) -> Fingerprint:
+    """Fingerprint a relation of the warm database that has the stored columns."""
     columns = context.stored_columns()
     return fingerprint_relation(context.stores.warm, relation, context.dataset, columns, str(context.unit))
 

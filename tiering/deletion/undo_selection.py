@@ -1,4 +1,4 @@
-"""Select the moves and deletes that `tiering undo` names, and undo them in order."""
+"""Select the moves, deletes and updates that `tiering undo` names, and undo them in order."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.context import select_datasets
 from tiering.deletion.undo import list_deletes, undo_deletes
+from tiering.deletion.updates.undo import list_updates, undo_update
 from tiering.lifecycle import UndoableMove, cancel_expiries, list_undoable, nothing_to_undo_error, undo_moves
 from tiering.lifecycle.integrity import warn_if_diverged
 from tiering.model import Dataset, Transition, Unit
@@ -28,11 +29,13 @@ class UndoSelection:
     only_expiries: bool
     since: datetime | None
     delete_number: int | None
+    update_number: int | None = None
 
     @property
     def is_listing(self) -> bool:
         """Whether it names at most a dataset, which only asks what can be undone."""
-        return not (self.unit or self.only_expiries or self.since) and self.delete_number is None
+        has_number = self.delete_number is not None or self.update_number is not None
+        return not (self.unit or self.only_expiries or self.since or has_number)
 
     def includes(self, move: UndoableMove) -> bool:
         """Return whether a move is of the selected kind and time."""
@@ -40,7 +43,7 @@ class UndoSelection:
             return False
         if self.since and move.moved_at < self.since:
             return False
-        return self.delete_number in (None, move.delete)
+        return self.delete_number in (None, move.delete) and self.update_number in (None, move.update)
 
 
 def preview_undo(stores: Stores, selection: UndoSelection, now: datetime) -> list[UndoableMove]:
@@ -56,7 +59,7 @@ def undo_selected(
     """Undo the selected moves. Return their outcomes, and the number of unfinished expiries that were cancelled.
 
     Raises:
-        NotFound: the selected unit or delete has nothing to undo.
+        NotFound: the selected unit, delete or update has nothing to undo.
     """
     selected_moves = _select_moves(stores, selection, now)
     results: list[UndoableMove] = []
@@ -82,6 +85,9 @@ def _select_moves(stores: Stores, selection: UndoSelection, now: datetime) -> li
         hint = "`tiering undo` lists what can be undone. Rows that the sweep has destroyed are only in backups."
         cause = "the trash has no rows of it to give back"
         raise errors.NotFound("undo", f"delete {selection.delete_number}", cause, hint)
+    if selection.update_number is not None and not moves:
+        hint = "`tiering undo` lists what can be undone. Values that the sweep has destroyed are only in backups."
+        raise errors.NotFound("undo", f"update {selection.update_number}", "the trash has no old values of it", hint)
     if selection.unit and not moves:
         raise nothing_to_undo_error(stores, selection.unit)
     return moves if selection.is_listing else _latest_per_unit(moves)
@@ -105,7 +111,7 @@ def _undo_round(
     reason: str,
     progress_bar: ProgressBar,
 ) -> list[UndoableMove]:
-    moves = [entry for entry in entries if entry.delete is None]
+    moves = [entry for entry in entries if entry.delete is None and entry.update is None]
     deletes = [entry for entry in entries if entry.delete is not None]
     outcomes = []
     with progress_bar(f"undo {dataset.name}", len(entries)) as advance:
@@ -113,14 +119,18 @@ def _undo_round(
             outcomes += undo_moves(stores, dataset, moves, now, actor, reason, lambda unit: advance(1, unit))
         if deletes:
             outcomes += undo_deletes(stores, dataset, deletes, now, actor, reason, lambda unit: advance(1, unit))
+        for number in sorted({entry.update for entry in entries if entry.update}, reverse=True):
+            units = [entry for entry in entries if entry.update == number]
+            outcomes += undo_update(stores, dataset, units, now, actor, reason, lambda unit: advance(1, unit))
     return outcomes
 
 
 def _list_undoable(
     stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None
 ) -> list[UndoableMove]:
-    """List the last move of each unit, and its deletes."""
+    """List the last move of each unit, and its deletes and updates."""
     moves = [*list_undoable(stores, dataset, now, begin), *list_deletes(stores, dataset, begin)]
+    moves += list_updates(stores, dataset, begin)
     return sorted(moves, key=lambda move: (move.begin, move.move_id))
 
 

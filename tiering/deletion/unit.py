@@ -5,6 +5,8 @@ rows that readers saw are kept in the trash, in the hot store, before they are r
 
 The keys are only in memory, so nobody resumes the move of a delete that was killed. The next delete or scheduled run
 cancels it (lifecycle/cancel.py), and the rows that are left are selected again.
+
+An update takes the same steps with other effects (updates/effects.py).
 """
 
 from __future__ import annotations
@@ -46,7 +48,13 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> tuple[i
 
     Rows that have changed or moved meanwhile stay.
     """
-    started_delete: tuple[MoveContext, UnitRecord | None] | None = retry_patiently(_begin_delete, request, target)
+    return change_unit(request, target, deletion_effects_of(request.dataset))
+
+
+def change_unit(request: DeleteRequest, target: DeleteSelection, effects: DeletionEffects) -> tuple[int, bool]:
+    """Apply effects to a unit's selected rows. Return to how many, and False if a move came in between."""
+    started_delete: tuple[MoveContext, UnitRecord | None] | None
+    started_delete = retry_patiently(_begin_delete, request, target, effects)
     if started_delete is None:
         return 0, False
     context, unit_record = started_delete
@@ -56,7 +64,7 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> tuple[i
             with request.stores.ledger.lease(context.record.move_id, request.actor) as record:
                 if record.state is not State.SEALED:  # a scheduled run took it for abandoned
                     return 0, False
-                count, unit_record = _rewrite_unit(context.with_record(record), target, unit_record)
+                count, unit_record = _rewrite_unit(context.with_record(record), target, unit_record, effects)
         except errors.LeaseHeld:
             if request.dataset.append_only:  # another round would trash the rows again, and an undo double them
                 raise
@@ -67,19 +75,22 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> tuple[i
             retry_patiently(kind_of(context.dataset).forget_emptied_unit, request.stores, request.dataset, target.unit)
     if target.versions:
         if count:  # so that a restore which loses the commit is noticed before the hot rows go
-            guard_move(request.stores, "delete", stores_of(request.stores, request.dataset), advances=True)
-        hot_count: int | None = retry_patiently(_delete_and_recompress, context, replace(target, home=unit_record))
+            guard_move(request.stores, effects.action, stores_of(request.stores, request.dataset), advances=True)
+        hot_target = replace(target, home=unit_record)
+        hot_count: int | None = retry_patiently(_delete_and_recompress, context, hot_target, effects)
         return count + (hot_count or 0), hot_count is not None
     return count, True
 
 
-def _lock_unit(stores: Stores, connection: Connection, target: DeleteSelection) -> MoveRecord | None:
+def _lock_unit(stores: Stores, connection: Connection, target: DeleteSelection, action: str) -> MoveRecord | None:
     """Keep the unit from moving until the transaction ends, and return its open move."""
-    open_id = takeover.take_unit(connection, target.unit, "delete")
+    open_id = takeover.take_unit(connection, target.unit, action)
     return stores.ledger.read_move(open_id) if open_id else None
 
 
-def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[MoveContext, UnitRecord | None] | None:
+def _begin_delete(
+    request: DeleteRequest, target: DeleteSelection, effects: DeletionEffects
+) -> tuple[MoveContext, UnitRecord | None] | None:
     """Record the unit's move, its trash and its audit record. None if the unit has moved since the query.
 
     An open move of a unit that has left the hot tier is cancelled, because it was made from rows that are to go. If
@@ -87,14 +98,13 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
     """
     stores = request.stores
     dataset = request.dataset
-    effects = deletion_effects_of(request.dataset)
-    with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        open_move = _lock_unit(stores, connection, target)
+    with stores.warm.transaction(effects.operation, target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        open_move = _lock_unit(stores, connection, target, effects.action)
         unit_record = read_unit(connection, target.unit)
         if not is_same_copy(unit_record, target.home):
             return None
         if unit_record and open_move:
-            cancel_move(request.move_context(open_move), connection, "a delete")
+            cancel_move(request.move_context(open_move), connection, effects.noun)
             if not is_same_copy(read_unit(connection, target.unit), unit_record):
                 return None
         if not (unit_record and kind_of(dataset).has_leftover_copy(stores, dataset, unit_record.unit)):
@@ -114,21 +124,22 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
             move_details = details | MoveDetails(table_identity=without_timeline(identity))
             record = takeover.insert_move(connection, unit, Transition.DELETE, state, source, move_details)
             context = request.move_context(record)
-            require_no_hold(context, connection, "delete from")
+            require_no_hold(context, connection, effects.operation)
             context.record_trash(connection, *effects.locate_trash(context))
             forget_samples(connection, unit)
-            context.audit(connection, "delete", **details.to_json(), reason=request.reason)
+            context.audit(connection, effects.action, **details.to_audit(), reason=request.reason)
             return context, unit_record
     lifecycle.finish_interrupted_moves(stores, dataset, request.now, request.actor)
-    raise errors.CommitConflict("delete from", target.unit.name, "its last move has not finished", "Run it again.")
+    raise errors.CommitConflict(effects.operation, target.unit.name, "its last move has not finished", "Run it again.")
 
 
-def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitRecord) -> tuple[int, UnitRecord | None]:
-    """Take the unit to its next generation. Return how many rows readers have lost, and the unit's new record."""
+def _rewrite_unit(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, effects: DeletionEffects
+) -> tuple[int, UnitRecord | None]:
+    """Take the unit to its next generation. Return how many visible rows went or changed, and its new record."""
     stores = context.stores
-    effects = deletion_effects_of(context.dataset)
     needs = stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
-    guard_move(stores, "delete", needs, advances=False)
+    guard_move(stores, effects.action, needs, advances=False)
     result = effects.rewrite_unit(context, target, old_copy)
     if result is None:  # only the hot tier has these keys
         context.advance_and_commit(State.COMMITTED)
@@ -136,17 +147,21 @@ def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitR
     record, count = result
     context = context.with_record(record)
     if needs:
-        guard_move(stores, "delete", needs, advances=True)
+        guard_move(stores, effects.action, needs, advances=True)
 
     def commit() -> UnitRecord | None:
         with context.commit() as connection:
-            require_no_hold(context, connection, "delete from")
+            require_no_hold(context, connection, effects.operation)
             new_context = context.with_record(effects.commit(context, connection, old_copy))
             new_context.advance(
                 connection, State.COMMITTED, source=old_copy.location, details=superseding_details(old_copy)
             )
             context.audit(
-                connection, "delete-rewrite", rows_before=old_copy.row_count, rows=record.row_count, tier=old_copy.tier
+                connection,
+                f"{effects.action}-rewrite",
+                rows_before=old_copy.row_count,
+                rows=record.row_count,
+                tier=old_copy.tier,
             )
             return read_unit(connection, target.unit)
 
@@ -154,31 +169,32 @@ def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitR
     return count, unit_record
 
 
-def _delete_and_recompress(context: MoveContext, target: DeleteSelection) -> int | None:
+def _delete_and_recompress(context: MoveContext, target: DeleteSelection, effects: DeletionEffects) -> int | None:
     table = context.dataset.table
     with recompress_afterwards(context.stores.hot, table) if table else nullcontext():
-        return _delete_hot_rows(context, target)
+        return _delete_hot_rows(context, target, effects)
 
 
-def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int | None:
+def _delete_hot_rows(context: MoveContext, target: DeleteSelection, effects: DeletionEffects) -> int | None:
     """Delete the rows that have not changed from the hot tier, while no move of the unit can commit.
 
     An open move has to forget its copy first, in a transaction of its own: the hot store commits before the ledger.
     Returns how many, or None if the unit has moved.
     """
     stores = context.stores
-    effects = deletion_effects_of(context.dataset)
     while True:
-        with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            open_move = _lock_unit(stores, connection, target)
+        with stores.warm.transaction(
+            effects.operation, target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS
+        ) as connection:
+            open_move = _lock_unit(stores, connection, target, effects.action)
             if not is_same_copy(read_unit(connection, target.unit), target.home):
                 return None
             if open_move and open_move.final_transition is not Transition.HOT_TO_WARM:
-                cancel_move(context.with_record(open_move), connection, "a delete")
+                cancel_move(context.with_record(open_move), connection, effects.noun)
             elif open_move and (open_move.details.is_checked or open_move.state in (State.COPIED, State.VERIFIED)):
                 takeover.reset_move(connection, open_move.move_id)
             else:
-                require_no_hold(context, connection, "delete from")
+                require_no_hold(context, connection, effects.operation)
                 forget_samples(connection, target.unit)  # a checkpoint may have run since the delete began
                 count = effects.delete_hot_rows(context, connection, target)
                 if open_move and effects.retire_if_empty(context.with_record(open_move), connection):

@@ -24,7 +24,7 @@ from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, confirmed_findings
 from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.marks import ledger_may_be_restored
-from tiering.lifecycle.plan.undo import has_deleted_rows
+from tiering.lifecycle.plan.undo import has_deleted_rows, has_updated_rows
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables
@@ -365,7 +365,7 @@ class _DatasetCheck:
     def _trash_exists(self, item: TrashRecord, listing: dict[str, ObjectStat]) -> bool:
         if item.store == "lake":
             return item.location in listing
-        if has_deleted_rows(item.location):
+        if has_deleted_rows(item.location) or has_updated_rows(item.location):
             return True  # it is recorded before it is made, and a delete may find nothing to put there
         if location := item.document_location:
             # Check only the collection: a cold unit's range holds just the late changes and may have been empty.

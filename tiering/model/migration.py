@@ -117,6 +117,22 @@ class Conversion:
 
 
 @dataclass(frozen=True, slots=True)
+class OpenUpdate:
+    """A run of `tiering update`, or of its undo, that has not finished.
+
+    Attributes:
+        digest: identifies its statement; empty for an undo.
+        field_ids: the columns that it changes, which meanwhile show no migration.
+        columns: the table's column names and types when it began, which its trash has too.
+    """
+
+    number: int
+    digest: str
+    field_ids: frozenset[int]
+    columns: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class MigrationState:
     """A table as it was last seen, and what is open.
 
@@ -139,6 +155,7 @@ class MigrationState:
     conversion: Conversion = field(default_factory=Conversion)
     lost: frozenset[int] = frozenset()
     discard_number: int = 0
+    open_update: OpenUpdate | None = None
 
     @property
     def is_replaced(self) -> bool:

@@ -34,6 +34,7 @@ from tiering.model.scrub import BUDGET_GIB
 from tiering.policy import backups, gateway, recovery, schedules, trading_names
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
+from tiering.policy.parameters import is_updatable
 from tiering.policy.reader import PolicyKey, read_sections, suggest_name
 from tiering.policy.scaling import parse_scaling
 from tiering.policy.schedules import Schedule, cron_every_hours, cron_every_minutes
@@ -298,6 +299,12 @@ def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str
         times = _cron_schedule("15 * * * *", "placement-all-hourly")
         needs = _required_servers(datasets) | {REDIS}
         yield Deployment("placement.placement", "all", text, ("lifecycle", "placement"), _SELECTION, times, needs)
+    if tables := list(filter(is_updatable, datasets)):
+        text = "Updates a table's rows in every tier; pass the assignments and the condition, and turn off dry_run."
+        table = min(tables, key=lambda dataset: dataset.name != trading_names.BARS)
+        statement = {"dataset": table.name, "assignments": [], "where": "", "reason": ""}
+        options = {"max_rows": None, "dry_run": True, "at": None}
+        yield Deployment("update.update", "on-demand", text, ("lifecycle", "update"), {**statement, **options})
     exportable = [dataset for dataset in datasets if "warm_to_cold" in rules_of(dataset).flows]
     if lake_datasets := [dataset for dataset in exportable if dataset.policy.warm_to_cold]:
         text = "Compacts small lake files, so that Iceberg readers open fewer."

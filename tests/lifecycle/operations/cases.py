@@ -14,6 +14,7 @@ from tests.lifecycle.operations.sites import AGES
 from tests.support.setups.gateway import APP, BARS, NOW
 from tiering import errors
 from tiering.deletion.undo import list_deletes, undo_deletes
+from tiering.deletion.updates.undo import list_updates, undo_update
 from tiering.erasure.api import finish_regions, reapply_erasures
 from tiering.lifecycle import Operation
 from tiering.lifecycle.compliance.compliance_records import add_compliance_records
@@ -138,6 +139,12 @@ def undo_deletes_of_table(site):
         undo_deletes(stores, dataset, list_deletes(stores, dataset), TODAY, "test", "a mistake")
 
 
+def undo_update_of_table(site):
+    with site.stores() as stores:
+        dataset = stores.policies.dataset(TABLE)
+        undo_update(stores, dataset, list_updates(stores, dataset), TODAY, "test", "a mistake")
+
+
 def trim(site):
     site.ok(*TRIM)
     site.gateway.stop()  # it has stores of its own, and a recall needs none
@@ -145,6 +152,7 @@ def trim(site):
 
 AT = ("--at", TODAY)
 DELETE_BERT = ("delete", TABLE, "--where", "person = 'bert'", *AT)
+MARK_BERT = ("update", TABLE, "--set", "note = note || '+'", "--where", "person = 'bert'", *AT)
 WITHOUT_BERT = notes(AGES, None, ["bert"]) | notes(AGES, None, ["bert"], DOCUMENTS)
 TRIM = ("gateway", "trim", f"{APP}.{BARS}", "--unprotected", "--at", NOW)
 LATER = datetime.now(UTC) + timedelta(days=3)
@@ -162,6 +170,7 @@ CASES = {
     Operation.CONVERT: Case(
         ("convert", TABLE, "--set", "note=upper(note)", *AT), DESTROYS, notes([WARM, COLD, OLDER], "FIRST")
     ),
+    Operation.UPDATE: Case(MARK_BERT, DESTROYS | {ERASURE}, notes(AGES, "first+", ["bert"])),
     Operation.DISCARD: Case(
         ("discard", TABLE, "--reason", "unused", *AT),
         DESTROYS,
@@ -187,6 +196,9 @@ CASES = {
     ),
     Operation.UNDO_DELETE: Case(
         undo_deletes_of_table, RESTORES, notes(AGES, "first", ["bert"]), lambda site: site.ok(*DELETE_BERT)
+    ),
+    Operation.UNDO_UPDATE: Case(
+        undo_update_of_table, DESTROYS | {ERASURE}, notes(AGES, "first", ["bert"]), lambda site: site.ok(*MARK_BERT)
     ),
     Operation.REPAIR: Case(repair_from_side_copy, RESTORES, notes([HOT + 1], "first")),
     Operation.ERASE: Case(("erase", "--user", "bert", "--reason", "a request", *AT), DESTROYS, WITHOUT_BERT),

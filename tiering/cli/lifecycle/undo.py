@@ -28,16 +28,19 @@ def undo(
     delete: Annotated[
         int | None, typer.Option("--delete", metavar="<number>", help="Bring back the rows that this delete removed.")
     ] = None,
+    update: Annotated[
+        int | None, typer.Option("--update", metavar="<number>", help="Restore the values that this update changed.")
+    ] = None,
     reason: Annotated[str, typer.Option("--reason", help="The reason, recorded in the audit trail.")] = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be undone.")] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Undo a move, an expiry or a delete while its trash exists.
+    """Undo a move, an expiry, a delete or an update while its trash exists.
 
     Returns a unit to the copy that its last move superseded, and gives merged or deleted rows back to the hot tier. No
-    row is lost. Without a unit, --expired, --since or --delete, it lists what can be undone, and until when. Exits with
-    1 if a unit is not undone. See docs/runbooks/undo.md.
+    row is lost. Without a unit, --expired, --since, --delete or --update, it lists what can be undone, and until when.
+    Exits with 1 if a unit is not undone. See docs/runbooks/undo.md.
 
     Examples:
         tiering undo
@@ -54,7 +57,7 @@ def undo(
         raise typer.BadParameter("needs the name of a dataset", param_hint="--expired, --since")
     with open_current_stores() as stores:
         unit = parse_unit(stores, subject) if subject and is_unit else None
-        selection = UndoSelection(unit.dataset if unit else subject, unit, expired, since_at, delete)
+        selection = UndoSelection(unit.dataset if unit else subject, unit, expired, since_at, delete, update)
         is_applied = not selection.is_listing and not dry_run
         if is_applied:
             units, cancelled = undo_selected(stores, selection, now, actor(), reason, output.progress)
@@ -80,11 +83,17 @@ def undo(
 def _moves_table(title: str, units: Sequence[UndoableMove], is_applied: bool) -> output.Table:
     headers = ["unit", "move", "moved at", "from", "to", "rows", "late rows" if is_applied else "until"]
     rows = [
-        (u.unit, f"delete {u.delete}" if u.delete else u.transition, u.moved_at, u.tier, u.returns_to, u.row_count,
+        (u.unit, _describe_move(u), u.moved_at, u.tier, u.returns_to, u.row_count,
          u.late_count if is_applied else u.until or "the hold is lifted")
         for u in units
     ]  # fmt: skip
     return output.Table(title, headers, rows, ["moved at"])
+
+
+def _describe_move(move: UndoableMove) -> str:
+    if move.update:
+        return f"update {move.update}"
+    return f"delete {move.delete}" if move.delete else move.transition
 
 
 def _group_messages(units: Sequence[UndoableMove], text_of: Callable[[UndoableMove], str]) -> list[str]:

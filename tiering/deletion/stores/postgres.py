@@ -120,7 +120,7 @@ class UnitRows:
         self._run("DROP TABLE IF EXISTS {keys}")  # that of a child, in the same transaction
         self._run("CREATE TEMP TABLE {keys} ON COMMIT DROP AS SELECT {key} FROM {hot} WITH NO DATA")
 
-    def _select_keys(self, table: str) -> sql.Composed:
+    def _select_keys(self, table: str | sql.Composable) -> sql.Composed:
         values = '{time}, {hash} AS "row hash"' if self.dataset.append_only else "{key}"
         return self._format(f"SELECT {values} FROM {{table}} r", table=table)
 
@@ -178,7 +178,7 @@ class UnitRows:
         joins = join_ancestors(self.connection, child, relations=relations)
         return int(fetch_value(self.connection, sql.SQL("SELECT count(*) FROM {}").format(joins)))
 
-    def read_keys(self, table: str) -> set[bytes]:
+    def read_keys(self, table: str | sql.Composable) -> set[bytes]:
         """Return a table's keys as the lines that `load_keys` takes."""
         lines = BytesIO()
         with self.connection.cursor() as cursor:

@@ -24,6 +24,8 @@ from .registrations import follow_lake as follow_lake
 from .registrations import register_lake as register_lake
 from .registrations import unregister_lake as unregister_lake
 from .rewrite import FileRewrite as FileRewrite
+from .rewrite import add_partial_fingerprint as add_partial_fingerprint
 from .rewrite import open_rewrite as open_rewrite
 from .rewrite import verify_new_file as verify_new_file
+from .rewrite import with_all_columns as with_all_columns
 from .rewrite import write_verified_file as write_verified_file

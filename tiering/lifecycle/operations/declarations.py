@@ -68,6 +68,8 @@ class Operation(Declaration, Enum):
 
     DELETE = "delete from", None, _DESTROYS, _NEW_ANSWERS, "delete"
     CONVERT = "convert", Lock.CONVERT, _DESTROYS, _NEW_ANSWERS, "convert"
+    # Both kinds of rewrite share a lock, because a conversion relies on the values that the moved rows have.
+    UPDATE = "update", Lock.CONVERT, _DESTROYS | Before.NO_ERASURE, _NEW_ANSWERS, "update"
     DISCARD = "discard", Lock.DISCARD, _DESTROYS, _NEW_ANSWERS, "discard"
     RESOLVE = "resolve conflicts of", Lock.RESOLVE, _RETURNS, _NEW_ANSWERS, "resolve-conflict"
 
@@ -79,6 +81,7 @@ class Operation(Declaration, Enum):
     UNDO_MOVE = "undo", None, _RESTORES, After.MARKS, "undo"
     UNDO_EXPIRY = "undo", None, _RESTORES, _NEW_ANSWERS, "undo"
     UNDO_DELETE = "undo", None, _RESTORES, _NEW_ANSWERS, "undo"
+    UNDO_UPDATE = "undo", Lock.CONVERT, _DESTROYS | Before.NO_ERASURE, _NEW_ANSWERS, "undo"
     REPAIR = "repair", Lock.REPAIR, _RESTORES, _NEW_ANSWERS, "repair"
 
     ERASE = "erase", Lock.ERASE, Before.HOLDS, _NEW_ANSWERS, "erase"

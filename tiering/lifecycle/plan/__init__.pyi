@@ -65,6 +65,7 @@ from .storage_class import nearest_class as nearest_class
 from .storage_class import tier_of as tier_of
 from .undo import UndoPlan as UndoPlan
 from .undo import has_deleted_rows as has_deleted_rows
+from .undo import has_updated_rows as has_updated_rows
 from .verdicts import TimeRange as TimeRange
 from .verdicts import Verdict as Verdict
 from .verdicts import require_zone as require_zone

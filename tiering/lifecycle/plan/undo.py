@@ -85,11 +85,16 @@ def has_deleted_rows(location: str) -> bool:
     return bool(re.search(rf"_(m?\d+|{SHORT_TAG})_deleted$", without_range(location)))
 
 
+def has_updated_rows(location: str) -> bool:
+    """Return whether a trash location is the table in which an update keeps the old and the new values."""
+    return bool(re.search(rf"^tier_trash\..*_(m\d+|{SHORT_TAG})_updated$", location))
+
+
 def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
     """Classify one of a move's trash items, by the names that its transition gives them."""
     if item.store in ("lake", "files"):
         return TrashRole.COPY
-    if has_deleted_rows(item.location):
+    if has_deleted_rows(item.location) or has_updated_rows(item.location):
         return TrashRole.OTHER
     if item.store == "hot" or item.is_in_hot_mongo:
         return TrashRole.COPY if move.is_direct_export else TrashRole.LATE

@@ -241,7 +241,9 @@ class TableComparison:
                 return "was rewritten, and no sampled row shows how"
             return "was rewritten with other values" if values.is_systematic(0.5) else None
 
-        is_watched = self.watches_updates and field_id not in self.state.ignored
+        # `tiering update` changes the moved rows too, and renews the sample before it ends.
+        updated_ids = self.state.open_update.field_ids if self.state.open_update else frozenset()
+        is_watched = self.watches_updates and field_id not in self.state.ignored | updated_ids
         # A value whose text changed although its row was not written has only been relabelled.
         is_written = all(self.pairs[position][0].xmin != self.pairs[position][1].xmin for position in values.changed)
         if not (is_watched and is_written and values.is_bulk_update):

@@ -13,7 +13,8 @@ from tiering.errors import ObjectLocked
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.trash import database_of
 from tiering.lifecycle.held_ranges import read_holds
-from tiering.lifecycle.plan.undo import has_deleted_rows
+from tiering.lifecycle.plan.undo import has_deleted_rows, has_updated_rows
+from tiering.lifecycle.schema.value_changes import read_change_state
 from tiering.lifecycle.sweep.restore_window import find_needed_by_backups, has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.sweep.successors import check_successors
@@ -50,7 +51,7 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
         return [], []
 
     records = {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
-    retained_items = _find_retained_items(run, old_items, {record.location for record in records.values()})
+    retained_items = _find_retained_items(run, dataset, old_items, {record.location for record in records.values()})
     # Checking a cold successor reads the whole object, so units whose trash is retained anyway are skipped.
     begins = {item.begin for item in old_items if item not in retained_items}
     missing_copies = check_successors(run, dataset, [record for begin, record in records.items() if begin in begins])
@@ -71,7 +72,7 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
 
 
 def _find_retained_items(
-    run: SweepRun, items: Sequence[TrashRecord], in_use: Collection[str]
+    run: SweepRun, dataset: Dataset, items: Sequence[TrashRecord], in_use: Collection[str]
 ) -> dict[TrashRecord, str]:
     """Return the items that are kept until a date after their undo window, each with the reason."""
     policies = run.stores.policies
@@ -89,6 +90,10 @@ def _find_retained_items(
             if not item.move_id and has_deleted_rows(item.location):
                 cause += ", or an untier"
             retained_items[item] = f"until {format_time(item.keep_until)}, after {cause}"
+    # Only this trash says which rows an interrupted update has already changed.
+    updated_items = [item for item in items if has_updated_rows(item.location)]
+    if updated_items and (update := read_change_state(run.stores, dataset).open_update):
+        retained_items |= dict.fromkeys(updated_items, f"until update {update.number} is finished or undone")
     return retained_items
 
 

@@ -42,6 +42,7 @@ class UndoableMove:
         refusal: why it is not undone, and what to do.
         warning: what the policy will do at its next run.
         delete: the number of the delete that the move is part of.
+        update: likewise for an update.
     """
 
     unit: str
@@ -57,6 +58,7 @@ class UndoableMove:
     refusal: str = ""
     warning: str = ""
     delete: int | None = None
+    update: int | None = None
 
 
 def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:

@@ -1,4 +1,4 @@
-"""Keep deleted rows from coming back with the superseded copy of a table's unit.
+"""Keep deleted rows and old values from coming back with the superseded copy of a table's unit.
 
 The work is read from the audit trail, which the unit's return wrote atomically, so an interrupted run loses none.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 
 from tiering import errors
-from tiering.deletion import repeat_delete
+from tiering.deletion import repeat_delete, repeat_update
 from tiering.model import Form, Transition
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.reconciliation import unreported_audit_rows
@@ -38,23 +38,30 @@ def repeat_revived_deletes(run: ReconcileRun) -> None:
                 _repeat_or_report(run, move, has_older_hot_rows)
 
 
-def describe_revived_delete(number: int) -> str:
-    """Say that a delete could not be repeated."""
+def describe_revived_delete(number: int, *, is_update: bool = False) -> str:
+    """Say that a delete or an update could not be repeated."""
+    if is_update:
+        return f"has values from before update {number} again, because that copy is older; correct this unit's rows"
     return f"has the rows of delete {number} again, because that copy is older; run the delete again"
 
 
 def _repeat_or_report(run: ReconcileRun, move: MoveRecord, has_older_hot_rows: bool) -> None:
     number = move.details.delete_number
+    is_update = bool(move.details.updated_field_ids)
+    name = f"{'update' if is_update else 'delete'} {number}"
     try:
-        is_done = repeat_delete(
-            run.stores, run.dataset, move, run.now, run.actor, has_older_hot_rows=has_older_hot_rows
-        )
+        if is_update:
+            is_done = repeat_update(run.stores, run.dataset, move, run.now, run.actor)
+        else:
+            is_done = repeat_delete(
+                run.stores, run.dataset, move, run.now, run.actor, has_older_hot_rows=has_older_hot_rows
+            )
     except (errors.PermanentError, errors.VerificationError) as exc:  # such as a legal hold
-        log.warning("delete %d not repeated unit=%s cause=%s", number, move.unit.name, exc.cause)
+        log.warning("%s not repeated unit=%s cause=%s", name, move.unit.name, exc.cause)
         is_done = False
     if is_done:
-        run.report_repair(move.unit, f"delete {number} is applied to that copy again")
+        run.report_repair(move.unit, f"{name} is applied to that copy again")
         return
-    run.report_repair(move.unit, describe_revived_delete(number))
+    run.report_repair(move.unit, describe_revived_delete(number, is_update=is_update))
     deleted_count = move.details.superseded.row_count - move.row_count if move.details.superseded else 0
     run.report_loss(move.unit, max(1, deleted_count), OLDER_COPY, is_final=True, is_substitution=True)

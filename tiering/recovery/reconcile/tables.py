@@ -15,7 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle import MoveContext, install_dataset, kind_of
-from tiering.lifecycle.plan import HOT_POSTGRES, NEW_LEDGER, UndoPlan, find_overlaps
+from tiering.lifecycle.plan import HOT_POSTGRES, NEW_LEDGER, UndoPlan, find_overlaps, has_updated_rows
 from tiering.lifecycle.schema import (
     initial_defaults,
     is_dropped,
@@ -112,9 +112,12 @@ class TableReconcileRun(ReconcileRun):
         missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
 
         if self.found:
+            # An update records its trash before it has a row for it, and its undo needs the record in either case.
+            waiting_items = self.stores.ledger.trash(self.dataset.name)
+            of_updates = {item.location for item in waiting_items if has_updated_rows(item.location)}
             for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)):
                 with database.transaction("list", "trashed tables", read_only=True) as connection:
-                    self.correct_trash(store, trash_tables(connection).__contains__)
+                    self.correct_trash(store, trash_tables(connection).__contains__, of_updates)
         if unsettled and not self.dry_run:
             install_dataset(self.stores, self.dataset)  # an object may have brought a column
         if not self.dry_run and not is_dropped(self.stores, self.dataset):
@@ -291,11 +294,11 @@ def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
 
 
 def _keep_delete_trash(run: ReconcileRun) -> None:
-    """Hand the trash of unknown deletes to the sweep. Its rows stay deleted."""
+    """Hand the trash of unknown deletes and updates to the sweep. Their rows stay as they are."""
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
         names = sorted(name for name in trash_tables(connection) if ("hot", name) not in run.trashed)
     for name in names:
-        origin = parse_hot_trash(run.dataset, name, "deleted")
+        origin = parse_hot_trash(run.dataset, name, "deleted") or parse_hot_trash(run.dataset, name, "updated")
         if origin is None:
             continue
         _, unit = origin

@@ -162,6 +162,12 @@ class MoveDetails(BaseModel):
     """The delete has been undone."""
     restored_count: int = 0
 
+    # Update, which is recorded as a delete with these in addition
+    updated_field_ids: tuple[int, ...] = ()
+    """The columns that it sets."""
+    update_digest: str = ""
+    """Identifies its statement. Empty if the move undoes or repeats another update."""
+
     # Untier
     mark_number: int = 0
     """The high-water mark that was written after the hot store had the rows."""
@@ -174,6 +180,10 @@ class MoveDetails(BaseModel):
     def to_json(self) -> dict[str, object]:
         """Return the attributes that were set, under their stored keys."""
         return self.model_dump(mode="json", by_alias=True, exclude_unset=True)
+
+    def to_audit(self) -> dict[str, object]:
+        """Like `to_json`, without the hash of a statement, which may name a person."""
+        return {key: value for key, value in self.to_json().items() if key != "update_digest"}
 
     def __or__(self, other: MoveDetails) -> MoveDetails:
         """Combine two updates; the right one wins."""

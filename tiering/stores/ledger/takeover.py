@@ -24,7 +24,7 @@ _OPEN = [str(state) for state in OPEN_STATES]
 
 _LASTING_DETAILS = [
     *("partition", "partition_definition", "partition_objects"),
-    *("delete", "selected", "tier", "time_format", "time_zone"),
+    *("delete", "selected", "tier", "time_format", "time_zone", "updated_field_ids", "update_digest"),
 ]
 """The details that a restarted move cannot record again: those of a sealed partition, and of a delete's trash."""
 

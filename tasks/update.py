@@ -1,0 +1,50 @@
+"""The Prefect task and artifact for an update."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from prefect import task
+
+from tasks.artifacts import artifact_key, publish_table
+from tasks.options import EFFECT
+from tasks.stores import open_task_stores
+from tiering import deletion
+from tiering.lifecycle import integrity, planning
+from tiering.model.text import plural
+
+if TYPE_CHECKING:
+    from tiering.deletion import UpdateStatement
+    from tiering.deletion.plan import Deleted
+
+
+def build_statement(dataset: str, assignments: Sequence[str], where: str, reason: str) -> UpdateStatement:
+    """Parse a run's parameters. Raises BadArgument."""
+    return deletion.UpdateStatement(deletion.parse_assignments(dataset, assignments), where, reason)
+
+
+@task(name="update rows", task_run_name="update {dataset}", **EFFECT)
+def update_rows(
+    dataset: str, statement: UpdateStatement, rows_max: int | None, now: datetime, owner: str, dry_run: bool
+) -> Deleted:
+    """Select and update the rows in one task, because their keys stay in memory. A retry continues the update."""
+    with open_task_stores() as stores:
+        target = planning.require_dataset(stores, dataset)
+        if dry_run:
+            integrity.warn_if_diverged(stores)
+            return deletion.select_update(stores, target, statement, now).rows.summary()
+        return deletion.update_rows(
+            stores, deletion.select_update(stores, target, statement, now, rows_max), now, owner
+        )
+
+
+def show_updated(result: Deleted, dry_run: bool) -> str:
+    """Publish the counts, and return a summary. Values are left out, because an erasure cannot reach an artifact."""
+    rows = [{"unit": unit.unit, "tier": str(unit.tier), "rows": unit.row_count} for unit in result.units]
+    text = f"{plural(result.row_count, 'row')} {'would be updated' if dry_run else 'updated'}"
+    if result.number:
+        text += f" as update {result.number}"
+    publish_table(rows, artifact_key("update", result.dataset), f"{text}.")
+    return text

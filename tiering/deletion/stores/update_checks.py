@@ -1,0 +1,217 @@
+"""Decide from the catalog whether an UPDATE has the same effect on moved rows as it would have in the table."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import psycopg2
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model import Column, Dataset
+from tiering.query.plan import BadQuery
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, owner_settings
+from tiering.stores.postgres.hypertables.compressed_writes import has_compressed_chunks
+from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
+from tiering.stores.postgres.matching import mentions_name
+from tiering.stores.postgres.partitions import quote_name, regclass
+from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
+from tiering.stores.postgres.rows.constraints import outgoing_keys
+
+NEW_ROW = "new row"
+"""The alias of a row with its new values, in `RowChange.violation_sql`."""
+
+# Bit 16 of tgtype is UPDATE. PostgreSQL 14 calls an inherited trigger internal.
+_OBSTACLES = f"""{TREE}, changed AS (SELECT attrelid, attnum FROM pg_attribute
+                                     WHERE attrelid IN (TABLE tree) AND attname = ANY(%(names)s::name[]))
+    SELECT format('the trigger %%I would not fire for moved rows', tgname)
+    FROM pg_trigger t JOIN pg_proc p ON p.oid = tgfoid LEFT JOIN pg_constraint k ON k.oid = tgconstraint
+    WHERE tgrelid IN (TABLE tree) AND tgtype & 16 <> 0 AND tgenabled IN ('O', 'A') AND coalesce(contype, 't') = 't'
+      AND (NOT tgisinternal OR tgparentid <> 0) AND NOT starts_with(tgname, %(prefix)s)
+      AND proname <> 'refuse_sealed_write' AND pronamespace::regnamespace::text !~ '^_timescaledb'
+      AND (tgattr = '' OR EXISTS (SELECT FROM changed WHERE attrelid = tgrelid AND attnum = ANY(tgattr)))
+    UNION ALL
+    SELECT format('the rule %%I would not apply to moved rows', rulename)
+    FROM pg_rewrite WHERE ev_class = to_regclass(%(table)s) AND ev_type = '2' AND ev_enabled IN ('O', 'A')
+    UNION ALL
+    SELECT format('the index %%s cannot compare the new values with moved rows', indexrelid::regclass)
+    FROM pg_index JOIN changed ON attrelid = indrelid
+    WHERE (indisunique OR indisexclusion) AND (attnum = ANY(indkey[0:indnkeyatts - 1])
+       OR concat(indexprs, indpred) ~ format(':varattno (0|%%s) ', attnum))
+    UNION ALL
+    SELECT format('only some partitions have the constraint %%I', conname)
+    FROM pg_constraint JOIN changed ON attrelid = conrelid AND attnum = ANY(conkey)
+    WHERE contype IN ('c', 'f') AND conrelid <> to_regclass(%(table)s) AND conislocal
+      AND conname NOT IN (SELECT conname FROM pg_constraint WHERE conrelid = to_regclass(%(table)s))
+    UNION ALL
+    SELECT 'row-level security applies to this role' WHERE row_security_active(to_regclass(%(table)s))"""
+_CONSTRAINTS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
+                   WHERE conrelid = to_regclass(%s) AND contype IN ('c', 'f') AND conparentid = 0
+                     AND (0 = ANY(conkey) OR {COLUMN_NAMES.format("conkey", "conrelid")} && %s) ORDER BY 1"""
+_COMPUTED_COLUMNS = """SELECT attname FROM pg_attribute
+                       WHERE attrelid = to_regclass(%s) AND (attgenerated <> '' OR attidentity = 'a')"""
+
+# Built-in functions are no dependencies of a view, so they are read from its tree. Those that are stable depend only
+# on settings, which our sessions fix, except for the ones that are named here. A user's stable one may read any table.
+_UNSTABLE_FUNCTIONS = r"""
+    SELECT proname FROM regexp_matches(%s, ':(?:funcid|opfuncid|aggfnoid) (\d+)', 'g') found
+    JOIN pg_proc p ON p.oid = found[1]::oid JOIN pg_language l ON l.oid = prolang
+    WHERE provolatile = 'v' OR provolatile = 's' AND (
+        pronamespace <> 'pg_catalog'::regnamespace AND lanname <> 'c' OR (proname, pronargs) = ('age', 1)
+        OR proname ~ '^(now|(transaction|statement)_timestamp|txid_.*|pg_.*|.*_to_xml.*)$')"""
+_UNREADABLE_RELATIONS = """
+    SELECT c.relname FROM pg_depend JOIN pg_rewrite r ON (r.tableoid, r.oid) = (classid, objid)
+    JOIN pg_class c ON (c.tableoid, c.oid) = (refclassid, refobjid)
+    WHERE ev_class = 'pg_temp.update_statement'::regclass AND relpersistence <> 't'
+      AND (relkind NOT IN ('r', 'p', 'm') OR relname = ANY(%s::name[]) OR relnamespace::regnamespace::text = 'warm'
+           OR coalesce(pg_partition_root(c.oid), c.oid) IN (SELECT to_regclass(unnest(%s::text[]))))"""
+
+
+@dataclass(frozen=True, slots=True)
+class RowChange:
+    """An UPDATE that can be applied to rows outside their table. In its SQL, the row's alias is the dataset's name.
+
+    Attributes:
+        expressions: column name → its new value.
+        generated: the same for the generated columns that depend on those, in terms of the new values.
+        columns: those of both.
+        violations: cause → the condition on NEW_ROW under which the table would refuse it.
+    """
+
+    expressions: Mapping[str, str]
+    condition: str
+    generated: Mapping[str, str]
+    columns: tuple[Column, ...]
+    violations: Mapping[str, str]
+
+    @property
+    def violation_sql(self) -> str:
+        """SQL for the position of the first of `violations` that applies, or else NULL."""
+        # The first test is never true. It makes PostgreSQL compute every new value, and so raise their errors.
+        names = ", ".join(quote_name(column.name) for column in self.columns)
+        tests = [f"WHEN {test} THEN {position}" for position, test in enumerate(self.violations.values())]
+        return f"CASE WHEN num_nulls({names}) < 0 THEN -1 {' '.join(tests)} END"
+
+
+def plan_change(
+    connection: Connection, dataset: Dataset, live: Sequence[Column], expressions: Mapping[str, str], condition: str
+) -> RowChange:
+    """Add the table's generated columns and constraints to an UPDATE.
+
+    Raises:
+        BadArgument: a column does not exist, or must not change.
+        Unsupported: the table has something whose effect on moved rows cannot be reproduced.
+    """
+    table = dataset.hot_table
+    computed_names = {name for (name,) in fetch(connection, _COMPUTED_COLUMNS, (regclass(table),))}
+    settable_names = [column.name for column in live if column.name not in computed_names]
+    for name in sorted(expressions.keys() - set(settable_names)):
+        hint = f"It has: {', '.join(settable_names)}."
+        raise errors.BadArgument("update", dataset.name, f"it has no column {name} that can be set", hint)
+    generated = {}
+    for name, text in partitions.column_defaults(connection, table).items():
+        if name in computed_names and any(mentions_name(text, source) for source in expressions):
+            generated[name] = text
+    columns = tuple(column for column in live if column.name in expressions or column.name in generated)
+    names = [column.name for column in columns]
+    _reject_identifying_columns(dataset, names)
+
+    arguments = {"table": regclass(table), "names": names, "prefix": TRIGGER_PREFIX}
+    causes = [cause for (cause,) in fetch(connection, _OBSTACLES, arguments)]
+    if has_compressed_chunks(connection, table):
+        causes.append("rows in compressed chunks cannot be locked")
+    if causes:
+        raise unsupported_error(dataset, causes[0])
+    return RowChange(expressions, condition, generated, columns, _list_violations(connection, dataset, columns))
+
+
+def unsupported_error(dataset: Dataset, cause: str) -> errors.Unsupported:
+    """Return the refusal of an update that only the table itself can do."""
+    hint = f"Run `tiering untier {dataset.root.name}` for the rows' time range, and UPDATE them with SQL."
+    return errors.Unsupported("update", dataset.name, cause, hint)
+
+
+def _reject_identifying_columns(dataset: Dataset, names: Sequence[str]) -> None:
+    roles = dict.fromkeys(dataset.key, "part of the key")
+    roles[dataset.subject] = "the subject, by which an erasure finds a person's rows"
+    if dataset.tenant_retention:
+        roles[dataset.tenant_retention.column] = "the tenant, which decides a row's retention"
+    roles[dataset.time_column] = "the time, which decides a row's unit"
+    for name in names:
+        if name in roles:
+            hint = "Write the rows again with the new value, and remove the old ones with `tiering delete`."
+            raise errors.BadArgument("update", dataset.name, f"{name} is {roles[name]}", hint)
+
+
+def _list_violations(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
+    table = dataset.hot_table
+    names = [column.name for column in columns]
+    violations = {}
+    for name, _, is_not_null in partitions.described_columns(connection, table):
+        if is_not_null and name in names:
+            violations[f"the NOT NULL constraint of {name}"] = f"num_nulls({quote_name(name)}) = 1"
+    own_tables = {member.hot_table for member in dataset.family}
+    keys = {key.name: key for key in outgoing_keys(connection, table) if key.target not in own_tables}
+    for name, check in fetch(connection, _CONSTRAINTS, (regclass(table), names)):
+        if check:
+            violations[f"the check constraint {name}"] = f"({check}) IS FALSE"
+        elif name in keys:
+            violations[f"the foreign key {name}"] = keys[name].orphan_condition(NEW_ROW).as_string(connection)
+        else:
+            raise unsupported_error(dataset, f"the foreign key {name} cannot be checked for moved rows")
+    return violations
+
+
+def require_repeatable(connection: Connection, dataset: Dataset, change: RowChange, tiered: Sequence[Dataset]) -> None:
+    """Raise BadQuery unless a user's SQL is valid, and gives a row the same result in any transaction and tier."""
+    alias = quote_name(dataset.name)
+    # Text that closes the parenthesis cannot also be valid inside CASE. As in an UPDATE, WHERE refuses aggregates.
+    tests = [f"(\n{change.condition}\n) AND CASE WHEN\n{change.condition}\nTHEN true END"]
+    for text in change.expressions.values():
+        tests.append(f"(\n{text}\n) IS NULL AND CASE WHEN true THEN\n{text}\nEND IS NULL")
+    create = "CREATE TEMP TABLE update_empty ON COMMIT DROP AS TABLE {} WITH NO DATA"
+    execute_format(connection, create, dataset.hot_table)
+    with map_statement_errors(dataset), owner_settings(connection):
+        where = " AND ".join(tests)
+        execute(connection, f"CREATE TEMP VIEW update_statement AS SELECT FROM update_empty {alias} WHERE {where}")
+        execute(connection, f"EXPLAIN UPDATE update_empty {alias} SET {assignments_sql(change.expressions)}")
+    describe = """SELECT ev_action::text, pg_get_viewdef(ev_class) FROM pg_rewrite
+                  WHERE ev_class = 'pg_temp.update_statement'::regclass"""
+    [(tree, definition)] = fetch(connection, describe)
+    tiered_names = [other.name for other in tiered], [regclass(other.hot_table) for other in tiered]
+    relation = fetch_value(connection, _UNREADABLE_RELATIONS, tiered_names)
+    function = fetch_value(connection, _UNSTABLE_FUNCTIONS, (tree,))
+    execute(connection, "DROP VIEW pg_temp.update_statement")
+
+    # The parser turns 'today' into a constant if it is a time, and leaves it alone if it is a text.
+    clock_literals = re.compile(r"'\s*(?:now|today|tomorrow|yesterday)\b", re.IGNORECASE)
+    has_clock_literal = len(clock_literals.findall(where)) > len(clock_literals.findall(definition))
+    has_clock_keyword = re.search(r"\b(CURRENT_(DATE|TIME)|LOCALTIME)", re.sub("'[^']*'", "", definition))
+    if function or has_clock_literal or has_clock_keyword:
+        cause = f"{f'{function}()' if function else 'the current time'} may have another value in each unit"
+        raise BadQuery("update", dataset.name, cause, "Write a constant, or use an IMMUTABLE function.")
+    if relation:
+        hint = "A subquery can read tables that are not tiered. Copy the values that you need to such a table."
+        raise BadQuery("update", dataset.name, f"it reads {relation}, which is a view or has moved rows", hint)
+    if re.search(r":varattno (0|-\d+) ", tree):
+        raise BadQuery("update", dataset.name, "it uses a whole row or a system column", "Name the columns.")
+
+
+def assignments_sql(expressions: Mapping[str, str]) -> str:
+    """Return the list after SET. The line breaks end a comment."""
+    return ", ".join(f"{quote_name(name)} = (\n{text}\n)" for name, text in expressions.items())
+
+
+@contextmanager
+def map_statement_errors(dataset: Dataset, hint: str = "") -> Iterator[None]:
+    """Explain a user's SQL that is not valid, or a value that it cannot compute."""
+    try:
+        yield
+    except (psycopg2.DataError, psycopg2.IntegrityError, psycopg2.ProgrammingError, psycopg2.NotSupportedError) as exc:
+        hint = hint or "Write --set and --where as in an UPDATE. A subquery can read tables that are not tiered."
+        cause = str(exc.diag.message_primary).replace("in WHERE", "in UPDATE")
+        raise BadQuery("update", dataset.name, cause, hint) from exc

@@ -1,0 +1,275 @@
+"""Update the rows of a table that a condition selects, unit by unit.
+
+An update is open in the ledger from before its first write until after its last, and only one of a dataset is. The same
+statement and reason continue it, and are refused once it has finished. The ledger has only their hash, because they may
+name a person. See docs/decisions/0083-update.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cache, partial
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.deletion import api as deletion
+from tiering.deletion.plan import Deleted, span_of
+from tiering.deletion.request import DeleteRequest
+from tiering.deletion.stores.update_checks import RowChange, plan_change, require_repeatable, unsupported_error
+from tiering.deletion.tables import TableDeletion
+from tiering.deletion.updates.effects import open_update_trash, update_unit
+from tiering.deletion.updates.search import UpdateSearch
+from tiering.lifecycle import Operation, begin_operation, invalidate_cache
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle.lake import require_all_readable
+from tiering.lifecycle.plan import has_updated_rows
+from tiering.lifecycle.schema import (
+    ColumnLayout,
+    read_change_state,
+    read_layout,
+    record_changes,
+    record_layout,
+    require_not_replaced,
+)
+from tiering.model import Dataset, Form, State, Unit
+from tiering.model.migration import OpenUpdate
+from tiering.model.text import plural
+from tiering.policy.spans import add_span
+from tiering.query.postgres.api import list_tiered_tables
+from tiering.stores.ledger import table_evidence
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.reconciliation import unreported_audit_rows
+from tiering.stores.ledger.records import MoveRecord, TrashRecord
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import inventory
+from tiering.stores.postgres.conversion import PREVIEW_ROWS, ConvertedValue
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateStatement:
+    """What follows SET, by column name, and what follows WHERE. With another `reason`, it is another update."""
+
+    expressions: Mapping[str, str]
+    condition: str
+    reason: str = ""
+
+    def digest(self, number: int) -> str:
+        """Hash the statement, salted with an update's number."""
+        parts = [number, sorted(self.expressions.items()), self.condition.strip(), self.reason]
+        return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class SelectedUpdate:
+    """The `rows` that an update has yet to change. `number` is that of the interrupted one that it continues."""
+
+    statement: UpdateStatement
+    search: UpdateSearch
+    rows: deletion.SelectedRows
+    number: int | None
+
+    def sample_values(self) -> list[ConvertedValue]:
+        """Return the old and new values of the first rows; none if some may be new already."""
+        first_units = sorted(self.rows.keys)[:PREVIEW_ROWS]
+        return self.search.sample_values(PREVIEW_ROWS, span_of(first_units)) if first_units and not self.number else []
+
+
+def parse_assignments(dataset: str, assignments: Iterable[str]) -> dict[str, str]:
+    """Split texts of the form `COLUMN = EXPRESSION`. Raises BadArgument."""
+    expressions: dict[str, str] = {}
+    for assignment in assignments:
+        name, _, expression = (part.strip() for part in assignment.partition("="))
+        name = name.strip('"')
+        if not expression or name in expressions:
+            hint = "Write COLUMN = EXPRESSION, and name each column once."
+            raise errors.BadArgument("update", dataset, f"it cannot set {assignment!r}", hint)
+        expressions[name] = expression
+    return expressions
+
+
+def select_update(
+    stores: Stores, dataset: Dataset, statement: UpdateStatement, now: datetime, rows_max: int | None = None
+) -> SelectedUpdate:
+    """Find the rows of an update, and make every check that can precede its first write. Read-only.
+
+    Raises:
+        BadArgument, BadQuery, Unsupported: the statement is not valid, or cannot be applied to moved rows.
+        RowsRefused: a new row would violate a constraint, or there are more than `rows_max`.
+        AlreadyExists: this update has finished, or another one is open.
+        HeldError, ObjectLocked: a selected row is protected.
+    """
+    change = _require_valid_change(stores, dataset, statement)
+    number = _require_not_applied(stores, dataset, statement)
+    search = UpdateSearch(stores, dataset, statement.condition, now, change, tries_values=number is None)
+    rows = deletion.find_rows(stores, dataset, search.find_keys)
+    if number:
+        rows = replace(rows, keys=_without_done_rows(stores, rows, number))
+    row_count = rows.summary().row_count
+    if rows_max is not None and row_count > rows_max:
+        cause = f"{plural(row_count, 'row')} is more than the maximum of {rows_max:,}"
+        raise errors.RowsRefused("update", dataset.name, cause, "Nothing was changed. Check the condition.")
+    deletion.require_unprotected(stores, rows, now, "update")
+    return SelectedUpdate(statement, search, rows, number)
+
+
+def _require_valid_change(stores: Stores, dataset: Dataset, statement: UpdateStatement) -> RowChange:
+    if dataset.form is not Form.TABLE or not dataset.is_tiered:
+        hint = "Write a document again to change it, and UPDATE a table that does not move with SQL."
+        raise errors.BadArgument("update", dataset.name, "it is not a tiered table", hint)
+    if not (statement.expressions and statement.condition.strip()):
+        hint = "Give both. To update every row, write the condition `true`."
+        raise errors.BadArgument("update", dataset.name, "it has no assignment or no condition", hint)
+    if dataset.append_only:
+        raise unsupported_error(dataset, "its rows have no key, by which to record that they were changed")
+    if dataset.parent:
+        raise unsupported_error(dataset, f"its rows move only together with those of {dataset.root.name}")
+    columns = read_layout(stores, dataset).require_compatible()
+    with stores.hot.transaction("update", dataset.name) as connection:
+        change = plan_change(connection, dataset, columns, statement.expressions, statement.condition)
+        require_repeatable(connection, dataset, change, list_tiered_tables(stores))
+        for name, _, _ in inventory.list_publications(connection, inventory.list_tree(connection, dataset.hot_table)):
+            raise unsupported_error(dataset, f"subscribers of the publication {name} would not see moved rows change")
+    return change
+
+
+def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStatement) -> int | None:
+    """Raise if rows could be changed twice. Return the number of the open update if this statement continues it."""
+    digests = {move.details.delete_number: move.details.update_digest for move in list_standing_moves(stores, dataset)}
+    update = read_change_state(stores, dataset).open_update
+    if update and update.number in digests:
+        cause = _find_obstacle(stores, dataset, statement, update)
+        if cause is None:
+            return update.number
+        # One that can be neither continued nor undone, because its trash is gone, must not block all others.
+        if any(move.details.delete_number == update.number for _, move in list_update_trash(stores, dataset)):
+            hint = f"Run `tiering undo --update {update.number}`, and then this command."
+            if update.digest not in ("", statement.digest(update.number)):
+                hint += " Or finish it first, with the --set, --where and --reason that it had."
+            raise errors.AlreadyExists("update", dataset.name, cause, hint)
+    for number, digest in digests.items():
+        if digest == statement.digest(number):
+            hint = "To apply it to the same rows once more, give another --reason."
+            raise errors.AlreadyExists("update", dataset.name, f"update {number} has already done this", hint)
+    return None
+
+
+def _find_obstacle(stores: Stores, dataset: Dataset, statement: UpdateStatement, update: OpenUpdate) -> str | None:
+    """Say why a statement cannot continue the open update; None if it can."""
+    if update.digest != statement.digest(update.number):
+        return f"update {update.number} has not finished"
+    if update.columns != _describe_columns(read_layout(stores, dataset)):
+        return f"its columns have changed since update {update.number} was interrupted"
+    with stores.warm.transaction("update", dataset.name, read_only=True) as connection:
+        begun = unreported_audit_rows(connection, dataset.name, "update-begin")
+    # After a restore, the trash and the copies may be from different times, and then do not say which rows are done.
+    if all(details["update"] != update.number for details in begun):
+        return f"the stores were reconciled since update {update.number} was interrupted"
+    return None
+
+
+def list_standing_moves(stores: Stores, dataset: Dataset) -> list[MoveRecord]:
+    """List the moves of the updates that have not been undone."""
+    moves = stores.ledger.moves(dataset.name, list(State))
+    return [move for move in moves if move.details.update_digest and not move.details.is_given_back]
+
+
+def list_update_trash(stores: Stores, dataset: Dataset) -> list[tuple[TrashRecord, MoveRecord]]:
+    """List the trash of those updates, each with its move."""
+    items = [item for item in stores.ledger.trash(dataset.name) if has_updated_rows(item.location)]
+    moves = {move.move_id: move for move in list_standing_moves(stores, dataset)} if items else {}
+    return [(item, moves[item.move_id]) for item in items if item.move_id in moves]
+
+
+def _describe_columns(layout: ColumnLayout) -> tuple[str, ...]:
+    return tuple(f"{column.field_id} {column.name} {column.pg_type}" for column in layout.live)
+
+
+def _without_done_rows(stores: Stores, selection: deletion.SelectedRows, number: int) -> dict[Unit, set[bytes]]:
+    columns = read_layout(stores, selection.dataset).live
+    keys_by_unit = {}
+    for unit, keys in selection.keys.items():
+        with stores.hot.transaction("update", unit.name) as connection:
+            rows = open_update_trash(stores, connection, selection.dataset, unit, number, columns)
+            rows.load_keys(rows.hot_table, keys)
+            if pending_keys := rows.read_pending_keys():
+                keys_by_unit[unit] = pending_keys
+    return keys_by_unit
+
+
+def update_rows(
+    stores: Stores,
+    selected: SelectedUpdate,
+    now: datetime,
+    actor: str,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Deleted:
+    """Update the selected rows that still satisfy the condition. Can be killed at any time, and selected again.
+
+    Raises:
+        TieringError: as for `select_update` and `begin_operation`; or with some units done, as for `deletion.delete`.
+    """
+    statement = selected.statement
+    selection = selected.rows
+    dataset = selection.dataset
+    counts = Counter[Unit]()
+    with begin_operation(stores, Operation.UPDATE, actor, [dataset]):
+        # The selection was made without the lock, perhaps before a long wait for a confirmation.
+        number = _require_not_applied(stores, dataset, statement)
+        deletion.require_unprotected(stores, selection, now, "update")
+        require_all_readable(stores, deletion.list_cold_records(selection.keys, selection.homes), now)
+        if not (selection.keys or number):
+            return selection.summary()
+        request = prepare_request(stores, dataset, number, now, actor, statement.reason)
+        change = _require_valid_change(stores, dataset, statement)
+        digest = statement.digest(request.number)
+        set_ids = tuple(column.field_id for column in change.columns if column.name in change.expressions)
+        request = replace(request, details=MoveDetails(updated_field_ids=set_ids, update_digest=digest))
+        changed_ids = frozenset(column.field_id for column in change.columns)
+        update = OpenUpdate(request.number, digest, changed_ids, _describe_columns(request.read_layout(dataset)))
+
+        def audit(action: str, details: Mapping[str, object], connection: Connection) -> None:
+            details = {"update": request.number, **details, "reason": statement.reason}
+            append_audit(connection, actor, action, dataset.name, None, details)
+
+        set_open_update(stores, dataset, update, partial(audit, "update-begin", {"columns": list(change.expressions)}))
+        for unit, keys in sorted(selection.keys.items(), reverse=True):
+            counts[unit] = update_unit(request, unit, keys, change)
+            progress(unit.name)
+        set_open_update(stores, dataset, None, partial(audit, "update-done", {"rows": counts.total()}))
+    until = add_span(now, stores.policies.undo_window)
+    return replace(selection.summary(counts), number=request.number, undo_until=until)
+
+
+def prepare_request(
+    stores: Stores, dataset: Dataset, number: int | None, now: datetime, actor: str, reason: str
+) -> DeleteRequest:
+    """Ready a table for changes of its units. Raises IncompatibleColumns if moved rows lack a migration."""
+    lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
+    record_changes(stores, dataset)  # from now on, a migration of the changed columns would go unnoticed
+    read_cached_layout = cache(partial(record_layout, stores, actor=actor))
+    TableDeletion().prepare(stores, dataset, read_cached_layout)
+    require_not_replaced(stores, dataset, "update")
+    number = number or deletion.draw_delete_number(stores)
+    return DeleteRequest(stores, dataset, number, now, actor, reason, read_cached_layout)
+
+
+def set_open_update(
+    stores: Stores, dataset: Dataset, update: OpenUpdate | None, record: Callable[[Connection], object]
+) -> None:
+    """Open or close an update, in one transaction with `record`. The table's sample first gets the present values."""
+    if update is None:
+        invalidate_cache(stores)  # after a kill just behind the commit, nobody would
+    while True:
+        _, evidence = record_changes(stores, dataset)
+        state = replace(evidence.state, open_update=update)
+        with stores.warm.transaction("update", dataset.name) as connection:
+            if table_evidence.put_state(connection, dataset.name, evidence.version, state, evidence.sample):
+                record(connection)
+                return

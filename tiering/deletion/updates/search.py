@@ -1,0 +1,87 @@
+"""Find the rows of an update, and try its expressions and the table's constraints on each before any write."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+import pyarrow.compute as pc
+from typing_extensions import override
+
+from tiering import errors
+from tiering.deletion.condition import SAMPLE_CHARACTERS_MAX, TableCondition, key_expressions
+from tiering.deletion.plan import SelectedKeys, Span
+from tiering.deletion.stores.update_checks import NEW_ROW, RowChange, unsupported_error
+from tiering.lifecycle.schema import read_layout
+from tiering.query import quote_identifier
+from tiering.stores.postgres.conversion import ConvertedValue
+from tiering.stores.postgres.matching import mentions_name
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateSearch(TableCondition):
+    """Selects the rows of a `change`. Without `tries_values`, some of them may already have their new values."""
+
+    change: RowChange
+    tries_values: bool
+
+    operation: ClassVar[str] = "update"
+
+    @override
+    def find_keys(self, span: Span | None) -> SelectedKeys:
+        """Also raises RowsRefused if a new row would violate a constraint, and Unsupported if one has no usable key."""
+        expressions = key_expressions(self.stores, self.dataset)
+        trials = self._build_trials() if self.tries_values else {}
+        chunks = self._query([*expressions, *trials], span)
+        for chunk in chunks:
+            for results, causes in zip(chunk.columns[1 + len(expressions) :], trials.values(), strict=True):
+                if (position := pc.min(results).as_py()) is not None:
+                    cause = f"a new row would violate {causes[int(position)]}"
+                    raise errors.RowsRefused("update", self.dataset.name, cause, "Correct --set or --where.")
+        chunks = [chunk.select(range(1 + len(expressions))) for chunk in chunks]
+        keys = list(self._read_keys(chunks))
+        has_nulls = any(column.null_count for chunk in chunks for column in chunk.columns)
+        if has_nulls or any(at is None for _, at in keys) or len({key for key, _ in keys}) < len(keys):
+            raise unsupported_error(self.dataset, "a selected row has no time, NULL in its key, or the key of another")
+        return keys
+
+    def _build_trials(self) -> dict[str, list[str]]:
+        """Map SQL for the position of a row's first violation to the causes."""
+        change = self.change
+        trials = {f"(SELECT {change.violation_sql} FROM {self._new_row})": list(change.violations)}
+        for column in change.columns:
+            # A cast cuts a text that is too long, where the assignment refuses it.
+            limit = re.fullmatch(r"character(?: varying)?\((\d+)\)", column.pg_type)
+            if limit and (text := change.expressions.get(column.name)):
+                is_too_long = f"length(rtrim((\n{text}\n)::text)) > {limit[1]}"
+                trials[f"CASE WHEN {is_too_long} THEN 0 END"] = [f"the type of {column.name}, {column.pg_type}"]
+        return trials
+
+    @property
+    def _new_row(self) -> str:
+        """A subquery for the enclosing statement's row after the update, with the columns that its constraints need."""
+        change = self.change
+        assigned = self._cast_values(change.expressions)
+        values = self._cast_values(change.generated)
+        for column in read_layout(self.stores, self.dataset).live:
+            if column.name not in change.generated and mentions_name(change.violation_sql, column.name):
+                values.append(quote_identifier(column.name))
+        return f"(SELECT {', '.join(values)} FROM (SELECT {', '.join(assigned)}) assigned) {quote_identifier(NEW_ROW)}"
+
+    def _cast_values(self, expressions: Mapping[str, str]) -> list[str]:
+        columns = [column for column in self.change.columns if column.name in expressions]
+        return [f"CAST((\n{expressions[c.name]}\n) AS {c.pg_type}) AS {quote_identifier(c.name)}" for c in columns]
+
+    def sample_values(self, count: int, span: Span | None) -> list[ConvertedValue]:
+        """Return the old and new values of the first rows in a time range."""
+        key = ", ".join(map(quote_identifier, self.dataset.table_key or self.dataset.key))
+        names = [column.name for column in self.change.columns]
+        texts = [f"left({quote_identifier(name)}::text, {SAMPLE_CHARACTERS_MAX})" for name in names]
+        new_texts = [f"(SELECT {text} FROM {self._new_row})" for text in texts]
+        values = []
+        for key_text, *cells in self._query_first_rows([f"concat_ws(', ', {key})", *texts, *new_texts], count, span):
+            for name, old, new in zip(names, cells[: len(names)], cells[len(names) :], strict=True):
+                values.append(ConvertedValue(key_text, name, old, new))
+        return values

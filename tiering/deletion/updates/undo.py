@@ -1,0 +1,148 @@
+"""Undo an update, or repeat it on an older copy of a unit. Either is an update whose values come from the trash.
+
+A row changes only if it is exactly as the trash has it. So no later write is lost, the unit may have moved in any way,
+and both can be killed and repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.deletion.request import DeleteRequest
+from tiering.deletion.stores.update_checks import plan_change
+from tiering.deletion.updates.api import list_standing_moves, list_update_trash, prepare_request, set_open_update
+from tiering.deletion.updates.effects import open_update_trash, update_unit
+from tiering.lifecycle import Operation, UndoableMove, begin_operation, read_holds
+from tiering.lifecycle.schema import read_change_state
+from tiering.lifecycle.tables import map_trashed_columns
+from tiering.model import Dataset, Tier
+from tiering.model.migration import OpenUpdate
+from tiering.policy.spans import add_span
+from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+
+
+def list_updates(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[UndoableMove]:
+    """List the updates that can be undone, one entry per unit, or those of the unit at `begin`. Read-only."""
+    trashed = list_update_trash(stores, dataset)
+    if not trashed:
+        return []
+    tiers = {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
+    holds = read_holds(stores, dataset)
+    updated_units = {(move.details.delete_number, move.unit.begin) for move in list_standing_moves(stores, dataset)}
+    swept_units = updated_units - {(move.details.delete_number, item.begin) for item, move in trashed}
+    swept_numbers = {number for number, _ in swept_units}
+    entries = []
+    for item, move in trashed:
+        number = move.details.delete_number
+        tier = tiers.get(item.begin, Tier.HOT)
+        has_expired = tier is Tier.EXPIRED and move.details.tier is not Tier.EXPIRED
+        refusal = "it has expired since; undo the expiry first" if has_expired else ""
+        warning = f"the trash no longer has the other units of update {number}" if number in swept_numbers else ""
+        until = None if holds.reason_for(move.unit) else add_span(item.trashed_at, stores.policies.undo_window)
+        entry = UndoableMove(
+            move.unit.name, item.begin, move.move_id, move.transition, item.trashed_at, tier, tier,
+            move.details.selected_count, until, refusal=refusal, warning=warning, update=number,
+        )  # fmt: skip
+        entries.append(entry)
+    return [entry for entry in entries if begin in (None, entry.begin)]
+
+
+def undo_update(
+    stores: Stores,
+    dataset: Dataset,
+    entries: Sequence[UndoableMove],
+    now: datetime,
+    actor: str,
+    reason: str,
+    progress: Callable[[str], None] = lambda _: None,
+) -> list[UndoableMove]:
+    """Undo the listed units of one update, and return them with their row counts. One that fails gets a `refusal`.
+
+    Raises:
+        AlreadyExists: another update has not finished.
+        TieringError: as for `begin_operation`.
+    """
+    moves = stores.ledger.read_moves([entry.move_id for entry in entries])
+    number = moves[0].details.delete_number
+    results = []
+    with begin_operation(stores, Operation.UNDO_UPDATE, actor, [dataset]):
+        other = read_change_state(stores, dataset).open_update
+        if other and other.number != number and any(e.update == other.number for e in list_updates(stores, dataset)):
+            hint = f"Finish it, or run `tiering undo --update {other.number}` first."
+            raise errors.AlreadyExists("undo", f"update {number}", f"update {other.number} has not finished", hint)
+        request = prepare_request(stores, dataset, None, now, actor, reason)
+        # Any generated column may follow the ones that are set.
+        field_ids = frozenset(column.field_id for column in request.read_layout(dataset).live)
+        set_open_update(stores, dataset, OpenUpdate(number, "", field_ids), lambda _: None)
+        for entry, move in zip(entries, moves, strict=True):
+            results.append(entry if entry.refusal else _undo_unit(request, entry, move))
+            progress(entry.unit)
+        set_open_update(stores, dataset, None, partial(_record_undo, request, results, moves))
+    return results
+
+
+def _undo_unit(request: DeleteRequest, entry: UndoableMove, move: MoveRecord) -> UndoableMove:
+    try:
+        count, recorded_count = _replay(request, move, is_backwards=True)
+    except errors.TieringError as exc:
+        return replace(entry, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "))
+    warning = "rows that are no longer as the update left them stay as they are" if count < recorded_count else ""
+    return replace(entry, row_count=count, warning="; ".join(filter(None, (entry.warning, warning))))
+
+
+def _record_undo(
+    request: DeleteRequest, results: Sequence[UndoableMove], moves: Sequence[MoveRecord], connection: Connection
+) -> None:
+    for result, move in zip(results, moves, strict=True):
+        if not result.refusal:
+            takeover.mark_rows_restored(connection, move, result.row_count)
+            details = {"update": result.update, "rows": result.row_count, "reason": request.reason}
+            append_audit(connection, request.actor, "undo", move.unit.dataset, move.unit.begin, details)
+
+
+def repeat_update(stores: Stores, dataset: Dataset, move: MoveRecord, now: datetime, actor: str) -> bool:
+    """Apply an update again to a unit that has returned to an older copy. Return whether every row was found."""
+    request = prepare_request(stores, dataset, None, now, actor, f"repeats update {move.details.delete_number}")
+    count, recorded_count = _replay(request, move, is_backwards=False)
+    return count >= recorded_count
+
+
+def _replay(request: DeleteRequest, move: MoveRecord, *, is_backwards: bool) -> tuple[int, int]:
+    """Return how many rows were changed, and how many the trash has. Forwards, only those of this move count."""
+    stores = request.stores
+    dataset = request.dataset
+    details = move.details
+    context = request.move_context(move)
+    table = partitions.trash_table(move.unit, details.delete_number, "updated")
+    names = [column.name for column in context.columns() if column.field_id in details.updated_field_ids]
+    with stores.warm.transaction("update", move.unit.name) as ledger:
+        items = [item for item in trash.lock_unit_trash(ledger, move.unit) if item.location == table]
+        field_ids = trash.field_ids(ledger, items[0]) if items else {}
+    with stores.hot.transaction("update", move.unit.name) as hot:
+        rows = open_update_trash(stores, hot, dataset, move.unit, details.delete_number, context.columns())
+        if not (items and partitions.relation_exists(hot, table)):
+            if items and len(rows.committed_ids) == 1:  # it was killed before it changed a row
+                return 0, 0
+            raise errors.NotFound("update", move.unit.name, "the trash no longer has its values", "Only a backup does.")
+        sources = map_trashed_columns(context, hot, table, field_ids)
+        if len(names) < len(details.updated_field_ids):
+            raise errors.NotFound("update", move.unit.name, "a column that it set was dropped or converted since")
+        if not is_backwards:
+            rows = replace(rows, committed_ids=[move.move_id])
+        statement = rows.replay_sql(context.columns(), sources, names, is_backwards=is_backwards)
+        change = plan_change(hot, dataset, context.columns(), *statement)
+        keys = rows.read_recorded_keys([sources[name] for name in dataset.key])
+    request = replace(request, details=MoveDetails(updated_field_ids=details.updated_field_ids))
+    # A hot row that has the old values again was written since, so it is not changed forwards.
+    return update_unit(request, move.unit, keys, change, reaches_hot=is_backwards) if keys else 0, len(keys)
