@@ -20,15 +20,15 @@ jobs:
       options: --user root --init --shm-size 2g
     steps:
       - run: apt-get update && apt-get install --yes --no-install-recommends git make
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # some tests run earlier releases from the history
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
-      - uses: actions/setup-node@v4 # for the WebAssembly build
+      - uses: actions/setup-node@v5 # for the WebAssembly build
         with:
           node-version: "20"
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
         env:
