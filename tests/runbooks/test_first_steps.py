@@ -1,5 +1,8 @@
 """The pages that begin in an empty directory print what they show."""
 
+from contextlib import closing
+
+import psycopg2
 import pytest
 from pymongo import MongoClient
 
@@ -40,6 +43,22 @@ def test_a_collection_goes_to_the_lake_and_back(directory, fresh_settings):
         assert {click["createdAt"].month for click in clicks.find()} == {3, 4}
         shell.follow(page, "5. Bring them back")
         assert list(clicks.find(sort=["_id"])) == before
+
+
+def test_the_transcript_of_the_readme(directory, fresh_settings):
+    url = fresh_settings.hot_pg_url.get_secret_value()
+    shell = Shell(directory, prepared=False)
+    with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
+        connection.autocommit = True
+        cursor.execute(code_block("../getting-started/existing-table", "1. Name your database", "sql"))
+        place = ("../../README", "Tiering")
+        # The two commands before the transcript are targets of make, which CI runs.
+        shell.follow(*place, only=slice(2, -1), fill={"postgresql://owner:password@localhost:5432/shop": url})
+        cursor.execute("SELECT count(*) FROM page_views")
+        assert f"the table itself now has {cursor.fetchone()[0]:,} rows" in code_block(*place, "console")
+        shell.follow(*place, only=slice(-1, None))
+        cursor.execute("SELECT count(*) FROM page_views")
+        assert cursor.fetchone() == (100_000,)
 
 
 @follows(
