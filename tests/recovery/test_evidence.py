@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import SecretStr
 
+from tests.support.commands import run_in_process
 from tests.support.directory_objects import DirectoryObjects
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.errors import AlreadyExists, CorruptCopy
@@ -81,3 +82,15 @@ def test_the_signer_shows_no_secret() -> None:
 def test_malformed_record_is_rejected(data: bytes) -> None:
     with pytest.raises(CorruptCopy, match="not an evidence record"):
         verify_evidence_record(data, [SIGNER.public_key])
+
+
+def test_the_command_prints_only_the_key_that_signs(tmp_path: Path) -> None:
+    backup_secret = bytes(32)
+    variables = {
+        "TIERING_BACKUP_DIR": str(tmp_path),
+        "TIERING_BACKUP_KEY": b64encode(backup_secret).decode(),
+        "TIERING_EVIDENCE_KEY": b64encode(bytes(range(32))).decode(),
+    }
+    done = run_in_process(variables, tmp_path, "evidence", "key")
+    assert done.stdout == f"{SIGNER.public_key}\n"
+    assert EvidenceSigner.from_secret(backup_secret).public_key in done.stderr

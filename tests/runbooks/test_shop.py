@@ -48,7 +48,10 @@ def test_an_update_is_previewed_applied_and_undone(shop):
 def test_a_customer_is_erased(shop):
     others = [row for row in shop.orders() if "u-4711" not in row]
     shop.policy.write_text(shop.policy.read_text() + "    subject: customer\n")
-    for heading in ("1. Preview", "2. Erase", "3. Verify"):
+    shop.shell.follow("erasure", "1. Preview")
+    places = shop.shell.run("tiering erase --user u-4711 --dry-run --json").json["places"]
+    assert {place["store"] for place in places} == {"warm", "lake"}, "JSON keeps its released names"
+    for heading in ("2. Erase", "3. Verify"):
         shop.shell.follow("erasure", heading)
     assert shop.orders() == others
 
@@ -107,5 +110,4 @@ def test_a_drill_passes_and_leaves_evidence(shop):
     shop.wait_archived()
 
     shop.shell.follow("drill", "Run a drill")
-    key = shop.shell.inline("drill", "Evidence for auditors", "tiering evidence key").out.split()[-1]
-    shop.shell.follow("drill", "Evidence for auditors", fill={"KEY": key})
+    shop.shell.follow("drill", "Evidence for auditors")

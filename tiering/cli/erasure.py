@@ -22,6 +22,7 @@ from tiering.erasure.plan import (
     ErasureObstacle,
     ErasureRefused,
     OutstandingPlace,
+    describe_store,
 )
 from tiering.model.text import plural
 
@@ -98,7 +99,7 @@ def erase(
             _note_unsearched(api.list_unsearched(locator.survey))
             limits = load_platform().erasure_limits(stores, {person.name for person in people})
             output.notes(f"Not covered: {limit}." for limit in (*limits, *api.list_kept_copies(stores, locator)))
-            reports = [_report_plan(plans[person]) for person in people]
+            reports = [_report_plan(plans[person], stores.is_one_database) for person in people]
         else:
             reports = _erase(stores, people, reason, parse_time_option(at), except_locked, scan_rate)
     _show_reports(reports, as_json, is_list=users_file is not None or len(people) > 1)
@@ -172,8 +173,11 @@ def _report_certificate(certificate: dict[str, Any]) -> _PersonReport:
     return _PersonReport(certificate, 0 if certificate["complete"] else output.DIFFERENCES, text=text)
 
 
-def _report_plan(plan: ErasurePlan) -> _PersonReport:
-    rows = [(f.store, f.place, f.dataset, f.row_count) for f in plan.found]
+def _report_plan(plan: ErasurePlan, is_one_database: bool) -> _PersonReport:
+    rows = []
+    for item in plan.found:
+        store = describe_store(item.store, is_one_database=is_one_database)
+        rows.append((store, item.place, item.dataset, item.row_count))
     table = output.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
     places = [{"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count} for f in plan.found]
     document = {"dry_run": True, "places": places, "obstacles": plan.obstacles}

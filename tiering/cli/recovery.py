@@ -252,7 +252,9 @@ def show_key(as_json: Json = False) -> None:
     from tiering.recovery import api
 
     keys = api.trusted_keys()
-    output.emit({"public_keys": keys}, as_json, output.Table("", ["public key"], zip(keys)))
+    output.emit_text({"public_keys": keys}, as_json, keys[0])
+    if not as_json:
+        output.notes(f"Earlier reports may be signed with {key}" for key in keys[1:])
 
 
 def heartbeat(

@@ -129,7 +129,8 @@ def _show_report(
         counts = [table.counts[state] for state in states] + [getattr(table, name) for name in outcomes]
         rows.append([table.table, *counts, ", ".join(table.changed_columns)])
     title = report.proposal if is_plan else report.verdict
-    tables = [output.Table(title, ["table", *states, *outcomes, "changes in"], rows)]
+    headings = ["written by others" if state is RowState.OVERTAKEN else state for state in states]
+    tables = [output.Table(title, ["table", *headings, *outcomes, "changes in"], rows)]
     if keys:
         named_rows = [(table, key) for table in keys for key in keys[table]]
         tables.append(output.Table("the first rows to check", ["table", "key"], named_rows))

@@ -90,7 +90,7 @@ def issue_certificate(
         "out_of_reach": list(OUT_OF_REACH),
         "backups_until": f"{closed_at + timedelta(request.backup_days):%Y-%m-%d}" if request.backup_days else None,
     }
-    certificate["text"] = certificate_text(certificate)
+    certificate["text"] = certificate_text(certificate, is_one_database=stores.is_one_database)
 
     data = json.dumps(certificate, sort_keys=True, ensure_ascii=False).encode()
     sha256 = hashlib.sha256(data).hexdigest()

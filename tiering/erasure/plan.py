@@ -274,10 +274,19 @@ def refusal_error(obstacles_by_person: Sequence[tuple[ErasureObstacle, ...]]) ->
     return error
 
 
-def certificate_text(certificate: Mapping[str, Any]) -> str:
+def describe_store(store: str, *, is_one_database: bool) -> str:
+    """Name a place's store for a reader. In records and JSON, a database that serves both tiers is `warm`."""
+    return "postgresql" if store == "warm" and is_one_database else store
+
+
+def certificate_text(certificate: Mapping[str, Any], *, is_one_database: bool = False) -> str:
     """Render a certificate as text."""
     proof = certificate["proof"]
     outstanding = certificate.get("outstanding")
+    places = [
+        place | {"store": describe_store(place["store"], is_one_database=is_one_database)}
+        for place in certificate["places"]
+    ]
     lines = [
         f"Certificate of erasure {certificate['erasure_id']}",
         *([f"continues erasure {certificate['follows']}"] if certificate.get("follows") else []),
@@ -288,9 +297,9 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
         *([] if certificate.get("complete", True) else ["The erasure is not complete."]),
         *([] if certificate.get("found", True) else [NOBODY_FOUND]),
         "",
-        *_format_section("Erased:", [place for place in certificate["places"] if place["state"] == "ERASED"]),
+        *_format_section("Erased:", [place for place in places if place["state"] == "ERASED"]),
         "",
-        *_format_section("Kept:", [place for place in certificate["places"] if place["state"] == "KEPT"]),
+        *_format_section("Kept:", [place for place in places if place["state"] == "KEPT"]),
         "",
         *(["Outstanding:", *map(_outstanding_line, outstanding), ""] if outstanding else []),
         f"Verification: {_describe_scan(proof)}; found in {plural(len(proof['hits']), 'place')}"
