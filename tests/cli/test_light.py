@@ -86,7 +86,23 @@ def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_p
         assert not packages(found) & {"great_expectations", "prefect"}
     assert "pyiceberg.io.pyarrow" in found, "a file was committed"
     found = imported_by(tmp_path, fresh_settings, "query", "SELECT count(*) FROM market_bars")
-    assert not found & {"great_expectations", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
+    assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
+
+
+@pytest.mark.slow
+def test_a_query_gives_the_same_values_without_pandas(run, fresh_settings, tmp_path):
+    """Only a process of its own hides pandas, and the other tests of queries run in this one."""
+    assert run("install", "--class", "market_data").returncode == 0
+    values = "interval '1 month 2 days 3.5 seconds' AS a, timestamptz '2024-01-01' AS b, 1.50 AS c"
+    nanoseconds = "'2024-01-01 00:00:00.123456789'::timestamp_ns AS d"
+    variables = environment(fresh_settings)
+    for arguments in ([f"SELECT {values}, {nanoseconds}"], [f"SELECT {values}", "--engine", "postgres"]):
+        for options in (["--json"], ["--out", "-"]):
+            words = ["query", *arguments, *options]
+            done = run_program([sys.executable, "-c", LISTS_IMPORTS, *words], tmp_path, variables)
+            assert done.returncode == 0, done.stderr
+            assert done.stdout.splitlines() == run(*words).stdout.splitlines()
+    imported_by(tmp_path, fresh_settings, "query", f"SELECT {values}, {nanoseconds}", "--out", "values.xlsx")
 
 
 @pytest.mark.slow

@@ -79,9 +79,19 @@ def _interrupt_again(unraisable: Any) -> None:
         sys.__unraisablehook__(unraisable)
 
 
+class _WithoutPandas:
+    """Hides pandas. DuckDB imports it only to test bound parameters for its types, which slows a small query by 20%."""
+
+    def find_spec(self, name: str, *_: Any) -> None:
+        if name == "pandas":
+            raise ModuleNotFoundError("pandas is hidden from `tiering query`", name=name)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command line and exit with its code."""
     command = sys.argv[1] if arguments is None and sys.argv[1:] else ""  # another program's process is not ours to tune
+    if command == "query":
+        sys.meta_path.insert(0, _WithoutPandas())
     if command == "status":
         gc.disable()  # it ends within seconds, and nearly all its objects belong to modules
     if command in ("query", "status"):
