@@ -25,6 +25,7 @@ from pydantic import SecretStr
 from benchmarks.child import catalogue_of
 from benchmarks.ground import BenchmarkContext, libpq_environment
 from benchmarks.rows import Group, Row, alternate, lower
+from benchmarks.world import PROJECT
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.postgres.wal.stream import WalReceiver
@@ -64,6 +65,11 @@ def backups(ground: BenchmarkContext) -> Iterator[Row]:
         yield lower("backup.full_vs_barman", "s", barman, "barman-cloud-backup", PAIRS_BARMAN_MAX, note)
         yield place.incremental(scale)
     ground.drop(NAME)
+
+
+def _children_cpu_seconds() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
 
 
 class BackupTools:
@@ -120,16 +126,26 @@ class BackupTools:
     def cpu_seconds_in(self, project: Path) -> float:
         """Take a full backup with the code of a checkout; return the CPU seconds of its process."""
         arguments = {"url": self._url.get_secret_value(), "store": self._store, "key": self._key}
-        before = os.times()
-        self._ground.child("backup", project=project, kind=BackupKind.FULL, **arguments)
-        after = os.times()
-        return after.children_user + after.children_system - before.children_user - before.children_system
+        before = _children_cpu_seconds()
+        done = self._ground.child("backup", project=project, kind=BackupKind.FULL, **arguments)
+        seconds = _children_cpu_seconds() - before
+        self.last = self._catalogue.entry(done["backup_id"]).backup
+        return seconds
 
-    def restore(self, into: Path) -> dict[str, float]:
+    def restore(self, into: Path, project: Path = PROJECT) -> dict[str, float]:
         """Restore the newest backup in a process of its own; return the seconds, as `ours` does."""
         assert self.last is not None
-        place = {"into": str(into), "programs": str(self._tools.bin)}
-        return self._ground.child("restore", store=self._store, key=self._key, lsn=self.last.ends, **place)
+        arguments = {"into": str(into), "programs": str(self._tools.bin), "lsn": self.last.ends}
+        return self._ground.child("restore", project=project, store=self._store, key=self._key, **arguments)
+
+    def restore_cpu_seconds_in(self, project: Path) -> float:
+        """Restore the newest backup with the code of a checkout; return the CPU seconds of its processes."""
+        into = self._ground.directory / "restored"
+        before = _children_cpu_seconds()
+        self.restore(into, project)
+        seconds = _children_cpu_seconds() - before
+        shutil.rmtree(into)
+        return seconds
 
     def raw(self) -> float:
         """Run pg_basebackup onto the disk; return the seconds."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from pathlib import Path
 from statistics import median
 
 from benchmarks.ground import VARIABLES, BenchmarkContext, as_values
 from benchmarks.moves.ordinary_jobs import BATCH_ROWS, Found
 from benchmarks.rows import Group, Row, alternate, higher, lower
+from benchmarks.world import PROJECT
 from tests.support.setups.installation import NOW, Installation
 
 SPEED_MIN = 3.0
@@ -31,8 +33,8 @@ CREATE INDEX ON {name} (created_at)"""
 _numbers = itertools.count(1)
 
 
-def _once(ground: BenchmarkContext, rows: int, *, is_ours: bool) -> Found:
-    """Fill a new database with a year of old rows, and let one side take them."""
+def _once(ground: BenchmarkContext, rows: int, *, is_ours: bool, project: Path = PROJECT) -> Found:
+    """Fill a new database with a year of old rows, and let the script or a checkout's code take them."""
     name = f"bench_rows_{next(_numbers)}"
     settings = ground.create(name)
     for table, count in (("events", rows), ("tiny", 100)):
@@ -43,8 +45,8 @@ def _once(ground: BenchmarkContext, rows: int, *, is_ours: bool) -> Found:
     if is_ours:
         site = Installation.configured(settings, ground.directory)
         (site.directory / "deployments" / "policies.yaml").write_text(POLICY)
-        site.ok("install")
-        found = ground.child("rows_to_lake", VARIABLES, directory=str(site.directory), servers=servers)
+        ground.child("command", project=project, directory=str(site.directory), words=["install"])
+        found = ground.child("rows_to_lake", VARIABLES, project, directory=str(site.directory), servers=servers)
     else:
         found = ground.child("archive_script", values=as_values(settings), before="2025-01-01Z", servers=servers)
     ground.drop(name)
@@ -58,6 +60,11 @@ def _rows(ground: BenchmarkContext) -> int:
 
 def _cpu(found: Found) -> float:
     return sum(found["cpu"].values())
+
+
+def cpu_seconds_in(ground: BenchmarkContext, rows: int, project: Path) -> float:
+    """Move that many rows with the code of a checkout; return the CPU seconds, servers included."""
+    return _cpu(_once(ground, rows, is_ours=True, project=project))
 
 
 def beside_a_script(ground: BenchmarkContext) -> Iterator[Row]:

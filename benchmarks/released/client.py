@@ -1,4 +1,4 @@
-"""The client's import and its cache hit, beside earlier releases on the same servers."""
+"""The client's import and its calls, beside earlier releases on the same servers."""
 
 from __future__ import annotations
 
@@ -12,17 +12,32 @@ from pathlib import Path
 
 from benchmarks.flow.commands import cpu_seconds
 from benchmarks.ground import BenchmarkContext, as_values
+from benchmarks.released.client_calls import TIME
 from benchmarks.released.compare import LATEST, NOISE
 from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import PROJECT
 from tests.support.setups.access_client import one_redis
 from tests.support.setups.table_dataset import open_world
 from tests.upgrade.releases import check_out
+from tiering.lifecycle import install
 
 RELEASE = "554dd816"
 IMPORT = "released.client_import_cpu_s"
 HIT = "released.client_hit_cpu_us"
-LATEST_HIT = "latest.client_hit_cpu_us"
+LATEST_CALLS = {call: f"latest.client_{call}_cpu_us" for call in ("hit", "miss", "write_through", "write_behind")}
+DESCRIPTIONS = {
+    "hit": "a `get` of a cached bar",
+    "miss": "a `get` that reads a row and caches it",
+    "write_through": "a `write` of one row",
+    "write_behind": "an analytical `write` of one bar, with its share of the flush",
+}
+DATABASE = "released_calls"
+SIDES = ("ours", "released")
+USERS = f"""
+    INSERT INTO hot.user_configurations (user_id, settings, updated_at)
+    SELECT side || n, '{{"theme": "light"}}', '2024-06-03Z'
+    FROM unnest(ARRAY{list(SIDES)}) side, generate_series(0, 99999) n"""
+"""More than the misses of a run at full size, each of which needs a row of its own."""
 
 
 def _variables(project: Path) -> dict[str, str]:
@@ -35,40 +50,42 @@ def import_time(ground: BenchmarkContext) -> Iterator[Row]:
     yield lower(IMPORT, "s", alternate(ours, peer, ground.size(3, 7)), RELEASE, 0.35, f"the whole process of `{code}`")
 
 
-def _time_slice(reader: subprocess.Popen[str]) -> float:
-    print(file=reader.stdin, flush=True)
-    return float(reader.stdout.readline())
+def _time_slice(client: subprocess.Popen[str], call: str) -> float:
+    print(call, file=client.stdin, flush=True)
+    return float(client.stdout.readline())
 
 
 def cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
-    yield _compare_hits(ground, HIT, RELEASE, 1.0)
+    yield from _compare_calls(ground, {"hit": HIT}, RELEASE, 1.0)
 
 
-def latest_cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
-    yield _compare_hits(ground, LATEST_HIT, LATEST, ground.size(*NOISE))
+def latest_calls(ground: BenchmarkContext) -> Iterator[Row]:
+    yield from _compare_calls(ground, LATEST_CALLS, LATEST, ground.size(*NOISE))
 
 
-def _compare_hits(ground: BenchmarkContext, row_name: str, release: str, target: float) -> Row:
-    command = [sys.executable, "-P", Path(__file__).with_name("client_hits.py")]
-    sides = []
-    settings = ground.create("released_hits")
-    with one_redis() as server, open_world(settings), ExitStack() as readers:
+def _compare_calls(ground: BenchmarkContext, row_names: dict[str, str], release: str, target: float) -> Iterator[Row]:
+    command = [sys.executable, "-P", Path(__file__).with_name("client_calls.py")]
+    clients = []
+    settings = ground.create(DATABASE)
+    with one_redis() as server, open_world(settings) as world, ExitStack() as processes:
+        ground.admin(USERS, DATABASE)
+        install.prepare_units(world.stores, world.dataset, TIME)
         values = as_values(settings) | {"redis_url": server.url.get_secret_value()}
         del values["policies"]  # each side reads its own
-        for name, project in (("hits_ours", PROJECT), ("hits_released", check_out(release))):
+        for name, project in zip(SIDES, (PROJECT, check_out(release)), strict=True):
             variables = _variables(project) | {f"TIERING_{key.upper()}": value for key, value in values.items()}
             options = {"cwd": ground.directory, "env": variables, "stdout": subprocess.PIPE, "text": True}
-            reader = readers.enter_context(subprocess.Popen([*command, name], stdin=subprocess.PIPE, **options))
-            sides.append(partial(_time_slice, reader))
-        pairs = alternate(*sides, ground.size(60, 300))
-    return lower(
-        row_name,
-        "us",
-        pairs,
-        release,
-        target,
-        "the client's CPU time for a `get` of a cached bar, by one caller, in alternating slices",
-    )
+            client = subprocess.Popen([*command, name], stdin=subprocess.PIPE, **options)
+            clients.append(processes.enter_context(client))
+        for call, row_name in row_names.items():
+            ours, theirs = (partial(_time_slice, client, call) for client in clients)
+            slices = ground.size(60, 300) if call == "hit" else ground.size(20, 100)
+            note = f"the client's CPU time for {DESCRIPTIONS[call]}, by one caller, in alternating slices"
+            yield lower(row_name, "us", alternate(ours, theirs, slices), release, target, note)
 
 
-GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit), Group((LATEST_HIT,), latest_cache_hit))
+GROUPS = (
+    Group((IMPORT,), import_time, services=()),
+    Group((HIT,), cache_hit),
+    Group(tuple(LATEST_CALLS.values()), latest_calls),
+)

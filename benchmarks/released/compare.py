@@ -1,4 +1,4 @@
-"""Moves, a backup and small commands, beside earlier releases on the same servers."""
+"""Moves, a backup, a restore and small commands, beside earlier releases on the same servers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from benchmarks import backup
 from benchmarks.flow.commands import COMMAND, cpu_seconds
 from benchmarks.ground import VARIABLES, BenchmarkContext, as_values
 from benchmarks.growth.cost import FLAT
-from benchmarks.moves import bars
+from benchmarks.moves import bars, ordinary
 from benchmarks.moves.documents import BARS_FOR_EACH
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, higher, lower
 from benchmarks.world import PROJECT
@@ -33,6 +33,12 @@ TO_LAKE = "released.documents_to_lake_per_cpu_s"
 THROUGH_WARM = "f1af5377"
 """The last release whose documents passed through the warm collection on their way to the lake."""
 LATEST_BACKUP = "latest.backup_cpu_s"
+LATEST_RESTORE = "latest.restore_cpu_s"
+RESTORE_SCALE_MIN = 20
+"""About 300 MB, so that the restore outweighs the start of its process."""
+LATEST_ORDINARY = "latest.ordinary_cpu_s"
+ORDINARY_ROWS_MIN = 500_000
+"""With fewer rows, the fixed cost of twelve units would hide a higher cost per row."""
 LATEST_STATUS = "latest.status_cpu_s"
 LATEST_QUERY = "latest.query_cpu_s"
 NOISE = (1.2, 1.05)
@@ -132,6 +138,15 @@ def latest_moves(ground: BenchmarkContext) -> Iterator[Row]:
         yield lower(name, "s", seconds, LATEST, ground.size(*NOISE), f"{symbols:,} symbols, PostgreSQL included")
 
 
+def latest_ordinary(ground: BenchmarkContext) -> Iterator[Row]:
+    rows = max(ORDINARY_ROWS_MIN, ground.rows)
+    pairs = _pairs(
+        ground, lambda project: partial(ordinary.cpu_seconds_in, ground, rows, project), warm_up=False, release=LATEST
+    )
+    note = f"{rows:,} rows of an ordinary table to the lake, in 12 units; PostgreSQL and S3 included"
+    yield lower(LATEST_ORDINARY, "s", pairs, LATEST, ground.size(*NOISE), note)
+
+
 def tenfold_day(ground: BenchmarkContext) -> Iterator[Row]:
     """Move a day with ten times the symbols, beside the usual one."""
     found = []
@@ -221,6 +236,18 @@ def latest_backup(ground: BenchmarkContext) -> Iterator[Row]:
     yield lower(LATEST_BACKUP, "s", pairs, LATEST, ground.size(*NOISE), note)
 
 
+def latest_restore(ground: BenchmarkContext) -> Iterator[Row]:
+    scale = max(RESTORE_SCALE_MIN, ground.rows // backup.ROWS_PER_SCALE)
+    ground.create(backup.NAME)
+    tools = backup.BackupTools(ground)
+    tools.pgbench("-i", "-q", "-s", str(scale))
+    with tools.streaming():
+        tools.cpu_seconds_in(check_out(LATEST, with_benchmarks=True))  # both sides can read the release's format
+    pairs = _pairs(ground, lambda project: partial(tools.restore_cpu_seconds_in, project), warm_up=True, release=LATEST)
+    note = f"the whole process of a restore of pgbench's scale {scale}, without the object store"
+    yield lower(LATEST_RESTORE, "s", pairs, LATEST, ground.size(*NOISE), note)
+
+
 GROUPS = (
     Group((DAY,), day, full_only=(DAY,)),
     Group(TENFOLD, tenfold_day, full_only=TENFOLD),
@@ -230,6 +257,8 @@ GROUPS = (
     Group(LATEST_MOVES, latest_moves),
     Group((LATEST_DOCUMENTS,), latest_documents, services=WITH_MONGO),
     Group((LATEST_BACKUP,), latest_backup),
+    Group((LATEST_RESTORE,), latest_restore),
+    Group((LATEST_ORDINARY,), latest_ordinary),
     Group((LATEST_STATUS,), latest_status),
     Group((LATEST_QUERY,), latest_query),
 )
