@@ -29,7 +29,7 @@ class Case:
         tables: the SQL that the application has run before the installation.
         files: name → text of the files that the policy names.
         settings: the fixture that has its databases and buckets. Without one, `tiering up` starts servers.
-        expired_at: a time that is past the retention.
+        expired_at: a time that is past the retention; None if the policy keeps rows indefinitely.
     """
 
     policy: str
@@ -37,7 +37,7 @@ class Case:
     tables: str = ""
     files: dict[str, str] = field(default_factory=dict)
     settings: str | None = "fresh_settings"
-    expired_at: datetime = datetime(2010, 6, 15, tzinfo=UTC)
+    expired_at: datetime | None = datetime(2010, 6, 15, tzinfo=UTC)
 
 
 def code_blocks(page, language):
@@ -150,7 +150,7 @@ CASES = {
         complete_policies(TUTORIAL)[0],
         (Table("page_views", "INSERT INTO page_views VALUES (%(id)s, '/', %(at)s)", "id, seen_at"),),
         _create_statements(TUTORIAL),
-        expired_at=datetime(1010, 6, 15, tzinfo=UTC),
+        expired_at=None,
     ),
     "manual-existing-tables": Case(complete_policies(EXISTING_TABLES)[0], (*FAMILY, CLICKS), FAMILY_TABLES),
     "manual-own-policy": Case(

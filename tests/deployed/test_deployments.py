@@ -45,7 +45,7 @@ def test_every_dataset_has_a_source_and_every_deployment_a_step(case):
 def test_every_deployment_does_its_work(case, prefect_client, request):
     settings = case.settings and request.getfixturevalue(case.settings)
     with deployed(case, settings, prefect_client) as project:
-        for at in (case.expired_at, *COLD_TIMES, WARM_AT, HOT_AT):
+        for at in filter(None, (case.expired_at, *COLD_TIMES, WARM_AT, HOT_AT)):
             project.write(at)
         names = project.deployments()
         for flow, step in STEPS.items():

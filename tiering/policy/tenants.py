@@ -13,8 +13,11 @@ _GUIDE = "See docs/guides/tenant-retention.md."
 def read_tenant_retention(value: object, dataset: Dataset, at: PolicyKey) -> TenantRetention:
     """Read the key for a dataset whose other keys are valid. Raises PolicyError."""
     body = at.read_mapping(value, ("column", "keep", "lookup"), _GUIDE)
-    if dataset.form is Form.FILES or not dataset.is_tiered or dataset.policy.retention is None:
-        raise at.error("applies only to a table or collection that moves and expires", "Remove the key.")
+    cause = "applies only to a table or collection that moves and expires"
+    if dataset.form is Form.FILES or not dataset.is_tiered:
+        raise at.error(cause, "Remove the key.")
+    if dataset.policy.retention is None:
+        raise at.error(cause, "Replace `retention: never` with the longest retention of any tenant, such as 100y.")
     if dataset.lock:
         cause = "`lock` keeps each lake object, with the rows of all tenants, for the dataset's whole retention"
         raise at.error(cause, "Remove either `lock` or `tenant_retention`.")

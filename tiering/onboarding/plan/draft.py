@@ -14,7 +14,7 @@ from tiering.model.text import format_bytes, one_line, plural
 from tiering.onboarding.plan.candidates import TieringCandidate, estimate_saving
 
 CLASS_NAME = "history"
-RETENTION = "1000y"
+RETENTION = "never"
 RESTORE_WINDOW = "35d"
 """The longest retention of automated backups that Amazon RDS and Azure Database for PostgreSQL offer."""
 WIDTH = 116
@@ -27,7 +27,7 @@ _HEADER_TEMPLATE = """\
 
 {name}:
   warm_to_cold: {after}  # rows stay in their table until this age, and then go to the lake
-  retention: {retention}  # rows are deleted at this age
+  retention: {retention}  # or the age at which rows are deleted, such as 10y
 
 # Your own database backups name lake objects. One that a delete, a merge, an expiry or `tiering untier` has superseded
 # is kept this long, so that such a backup can still be restored. Set it to the age of your oldest backup.
