@@ -127,3 +127,23 @@ def test_another_repair_a_restore_and_an_unfinished_erasure_each_stop_it(notes, 
         repair.apply(TODAY, "test")
 
     assert notes.sql("TABLE hot.visits_late") == []
+
+
+@pytest.mark.slow
+def test_an_unfinished_erasure_stops_the_repair_of_a_table_that_a_subject_refers_to(notes, fresh_settings):
+    people = "CREATE TABLE public.people (name text PRIMARY KEY, address text)"
+    fill = """INSERT INTO public.people SELECT unnest(%s), %s;
+              ALTER TABLE hot.visits ADD FOREIGN KEY (person) REFERENCES public.people"""
+    notes.sql(f"{people}; {fill}", (list(PEOPLE), "removed"))
+    with open_notes(fresh_settings, {TABLE: DEFINITIONS[TABLE]}) as side:
+        side.sql(f"CREATE SCHEMA hot; CREATE TABLE hot.visits ({COLUMNS}); {people}; {fill}", (list(PEOPLE), "earlier"))
+        request = RepairRequest("public.people", TODAY, replaces=True, columns=("address",))
+        comparison = TableComparison(notes.stores, side.stores, request, [], TODAY, TODAY)
+        comparison.compare()
+        assert comparison.datasets == []
+        open_erasure(notes.stores, request_for("anna"))
+
+        with pytest.raises(errors.HeldError):
+            Repair(comparison).apply(TODAY, "test")
+
+    assert notes.sql("SELECT DISTINCT address FROM public.people") == [("removed",)]

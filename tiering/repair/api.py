@@ -80,7 +80,9 @@ class Repair:
             StoreUnavailable: a lock was lost.
         """
         comparison = self._comparison
-        with begin_operation(comparison.stores, Operation.REPAIR, actor, comparison.datasets):
+        # A table of users has no subject, but an erasure reaches it through the datasets that refer to it.
+        datasets = [*comparison.datasets, *comparison.personal_datasets]
+        with begin_operation(comparison.stores, Operation.REPAIR, actor, datasets):
             # An approval can take hours. The registry is read under the lock, so no erasure falls in between.
             _exclude_rows(comparison, now)
             comparison.recheck_moved()
