@@ -44,10 +44,9 @@ def begin_operation(
     """
     running = RunningOperation(operation.verb, datasets[0].name if datasets else "the stores")
     needs = frozenset[str]().union(*(marks.stores_of(stores, dataset) for dataset in datasets))
-    keys = [operation.lock.format(running.subject)] if operation.lock else []
     blocks_erasures = Before.NO_ERASURE in operation.before and any(dataset.subject for dataset in datasets)
-    if blocks_erasures:
-        keys.append(Lock.ERASE)
+    wanted_locks = {operation.lock, Lock.ERASE if blocks_erasures else None}
+    keys = [lock.format(running.subject) for lock in Lock if lock in wanted_locks]
     running.watches_writes = bool(keys or operation.after)
 
     try:
