@@ -14,6 +14,7 @@ from tests.support.setups.installation import NOW, Installation
 pytestmark = pytest.mark.slow
 
 PAGE = "../guides/django"
+MODELS = code_block(PAGE, "Set it up", "python") + code_block(PAGE, "Protect moved rows", "python")
 READ = code_block(PAGE, "Read", "python")
 WRITE = code_block(PAGE, "Write", "python")
 PLAIN_SETTINGS = """
@@ -32,6 +33,14 @@ Order.objects.bulk_create(
 """
 """Orders 1 to 20 become cold, 21 to 30 warm, and the rest stay hot."""
 EVERY_ROW = "print(list(orders.order_by('pk', 'created_at').values_list().iterator()))"
+DELETE_CUSTOMER = """
+from django.db.models import ProtectedError
+from shop.models import Customer
+try:
+    Customer.objects.get(name="Ada").delete()
+except ProtectedError:
+    print("protected")
+"""
 ATTEMPT = """
 from django.db import DatabaseError, transaction
 from django.db.models import Count
@@ -69,7 +78,7 @@ class Project(Installation):
         (self.directory / "plain_settings.py").write_text(PLAIN_SETTINGS)
         (self.directory / "shop").mkdir()
         (self.directory / "shop/__init__.py").touch()
-        (self.directory / "shop/models.py").write_text(code_block(PAGE, "Set it up", "python"))
+        (self.directory / "shop/models.py").write_text(MODELS)
 
 
 @pytest.fixture
@@ -105,6 +114,8 @@ def test_django_reads_and_saves_rows_of_every_tier_as_in_a_plain_table(project):
     project.move("orders", "merge")
     assert project.attempt("Order.objects.count()") == ["10"]
     project.assert_same(READ + EVERY_ROW)
+
+    project.assert_same(READ + "Order.objects.filter(pk__gt=30).delete()\n" + DELETE_CUSTOMER)
 
 
 def test_the_limits_that_the_page_names(project):
