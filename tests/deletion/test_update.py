@@ -5,7 +5,7 @@ import os
 import pty
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, redirect_stdout
+from contextlib import closing, contextmanager, redirect_stdout
 from contextvars import Context
 
 import psycopg2
@@ -333,3 +333,44 @@ def test_a_row_that_its_key_does_not_identify_is_refused(fresh_settings, row):
             update(notes, note="note || '+'")
 
         assert notes.sql("SELECT DISTINCT note FROM public.visits") == [("first",)]
+
+
+@contextmanager
+def open_counters(settings):
+    """An ordinary table with a cold, a warm and a hot row."""
+    script = f"""CREATE DOMAIN public.code AS varchar(3);
+        CREATE TABLE public.visits (id int PRIMARY KEY, person text, ts timestamptz, note int,
+                                    code public.code, codes varchar(3)[], flags bit(2));
+        CREATE INDEX ON public.visits (ts);
+        INSERT INTO public.visits VALUES (1, 'anna', '{time_of(COLD)}', 0), (2, 'anna', '{time_of(WARM)}', 0),
+                                         (3, 'anna', '{time_of(HOT)}', 0)"""
+    with open_notes(without_mongo(settings), VISITS) as notes:
+        notes.install(script)
+        notes.move(Transition.HOT_TO_WARM)
+        notes.move(Transition.WARM_TO_COLD)
+        yield notes
+
+
+def test_a_row_that_is_in_another_unit_when_the_update_continues_is_not_changed_again(fresh_settings):
+    with open_counters(fresh_settings) as notes:
+        interrupt_update(notes, HOT, note="note + 1")
+        notes.sql("UPDATE visits SET ts = ts + interval '1 day'")
+
+        assert update(notes, note="note + 1").row_count == 2
+
+        assert read_notes(notes) == [1, 1, 1]
+
+
+def test_lengths_and_unvalidated_checks_are_tried_on_moved_rows_before_any_write(fresh_settings):
+    with open_counters(fresh_settings) as notes:
+        values = {"code": ("'long'", "'ok '"), "codes": ("ARRAY['long']", "ARRAY['ok']"), "flags": ("B'101'", "B'10'")}
+        for name, (wrong, right) in values.items():
+            with pytest.raises(errors.RowsRefused, match=f"the type of {name}"):
+                select(notes, **{name: f"CASE WHEN id = 1 THEN {wrong} ELSE {right} END"})
+            select(notes, **{name: right})
+        with pytest.raises(errors.PermanentError, match="the current time"):
+            select(notes, "ts < ('now'::text)::timestamptz", note="1")
+        notes.sql("ALTER TABLE visits ADD CONSTRAINT recent CHECK (id > 1) NOT VALID")
+
+        with pytest.raises(errors.RowsRefused, match="the check constraint recent"):
+            select(notes, note="1")

@@ -25,6 +25,7 @@ from tests.deletion.tiered_prices import (
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.setups.few_datasets import without_mongo
 from tiering import errors
+from tiering.deletion.updates.undo import list_updates, undo_update
 from tiering.lifecycle import run_sweep
 from tiering.model import Span, TenantRetention, Transition
 
@@ -352,4 +353,31 @@ def test_an_undo_is_refused_without_the_column_or_the_trash(prices):
 
     assert "no longer has its values" in refusals[0]
     assert all("was dropped" in refusal for refusal in refusals[1:])
+    assert read_prices(prices) == HALVED
+
+
+@pytest.mark.slow
+def test_an_update_is_not_undone_before_a_later_one_of_the_same_rows(prices):
+    first = update(prices).number
+    update(prices, "person = 'bert'")
+    later = update(prices, note="'second'").number
+
+    with pytest.raises(errors.AlreadyExists, match=f"update {later} has changed the same rows"):
+        undo(prices, first)
+
+    undo(prices, later)
+    undo(prices, first)
+    assert (read_prices(prices), read_prices(prices, "bert")) == (UNCHANGED, HALVED)
+
+
+@pytest.mark.slow
+def test_an_update_that_was_undone_in_part_does_not_pass_for_done(prices):
+    number = interrupt_update(prices)
+    undo_update(prices.stores, prices.dataset, list_updates(prices.stores, prices.dataset)[:1], TODAY, "test", "")
+
+    with pytest.raises(errors.AlreadyExists, match=f"only in part.*undo --update {number}"):
+        update(prices)
+
+    undo(prices, number)
+    update(prices)
     assert read_prices(prices) == HALVED

@@ -49,9 +49,18 @@ _OBSTACLES = f"""{TREE}, changed AS (SELECT attrelid, attnum FROM pg_attribute
       AND conname NOT IN (SELECT conname FROM pg_constraint WHERE conrelid = to_regclass(%(table)s))
     UNION ALL
     SELECT 'row-level security applies to this role' WHERE row_security_active(to_regclass(%(table)s))"""
+# An UPDATE evaluates every check, so a row that violates one that is NOT VALID is refused whichever column is set.
 _CONSTRAINTS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
                    WHERE conrelid = to_regclass(%s) AND contype IN ('c', 'f') AND conparentid = 0
-                     AND (0 = ANY(conkey) OR {COLUMN_NAMES.format("conkey", "conrelid")} && %s) ORDER BY 1"""
+                     AND (0 = ANY(conkey) OR {COLUMN_NAMES.format("conkey", "conrelid")} && %s
+                          OR contype = 'c' AND NOT convalidated AND coalesce(to_jsonb(pg_constraint) ->> 'conenforced',
+                                                                             'true')::boolean) ORDER BY 1"""
+_LIMITED_TYPES = r"""
+    WITH RECURSIVE types (name, type, modifier) AS (
+        SELECT attname, atttypid, atttypmod FROM pg_attribute WHERE attrelid = to_regclass(%s)
+        UNION ALL SELECT name, typbasetype, typtypmod FROM types JOIN pg_type t ON t.oid = type WHERE typtype = 'd')
+    SELECT name, format_type(type, modifier) FROM types
+    WHERE format_type(type, modifier) ~ '^(character|bit)( varying)?\(\d+\)'"""
 _COMPUTED_COLUMNS = """SELECT attname FROM pg_attribute
                        WHERE attrelid = to_regclass(%s) AND (attgenerated <> '' OR attidentity = 'a')"""
 
@@ -80,6 +89,7 @@ class RowChange:
         generated: the same for the generated columns that depend on those, in terms of the new values.
         columns: those of both.
         violations: cause → the condition on NEW_ROW under which the table would refuse it.
+        limited_types: column name → its type, or that of its domain, if that limits its length.
     """
 
     expressions: Mapping[str, str]
@@ -87,6 +97,7 @@ class RowChange:
     generated: Mapping[str, str]
     columns: tuple[Column, ...]
     violations: Mapping[str, str]
+    limited_types: Mapping[str, str]
 
     @property
     def violation_sql(self) -> str:
@@ -126,7 +137,9 @@ def plan_change(
         causes.append("rows in compressed chunks cannot be locked")
     if causes:
         raise unsupported_error(dataset, causes[0])
-    return RowChange(expressions, condition, generated, columns, _list_violations(connection, dataset, columns))
+    violations = _list_violations(connection, dataset, columns)
+    limited_types = dict(fetch(connection, _LIMITED_TYPES, (regclass(table),)))
+    return RowChange(expressions, condition, generated, columns, violations, limited_types)
 
 
 def unsupported_error(dataset: Dataset, cause: str) -> errors.Unsupported:
@@ -190,6 +203,7 @@ def require_repeatable(connection: Connection, dataset: Dataset, change: RowChan
     # The parser turns 'today' into a constant if it is a time, and leaves it alone if it is a text.
     clock_literals = re.compile(r"'\s*(?:now|today|tomorrow|yesterday)\b", re.IGNORECASE)
     has_clock_literal = len(clock_literals.findall(where)) > len(clock_literals.findall(definition))
+    has_clock_literal |= bool(re.search(rf"(?i){clock_literals.pattern}[^']*'::[\w ]+\)+::(date|time)", definition))
     has_clock_keyword = re.search(r"\b(CURRENT_(DATE|TIME)|LOCALTIME)", re.sub("'[^']*'", "", definition))
     if function or has_clock_literal or has_clock_keyword:
         cause = f"{f'{function}()' if function else 'the current time'} may have another value in each unit"

@@ -7,7 +7,7 @@ changes it; 0 if it changes in the same transaction. So the trash says exactly w
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from psycopg2 import sql
@@ -178,9 +178,23 @@ class UpdateTrash(UnitRows):
         )
         return execute(warm, insert)
 
-    def read_pending_keys(self) -> set[bytes]:
-        """Return the KEYS whose rows have not been changed."""
-        self.drop_done_keys()
+    def read_pending_keys(self, keys: Iterable[bytes], trashes: Iterable[UpdateTrash]) -> set[bytes]:
+        """Return the keys whose rows none of these has changed, in whichever unit they were then."""
+        names = self.key
+        # If the table's own key lacks the time, a row stays the same row when the application changes its time.
+        if self.dataset.table_key and partitions.unique_key_covers(
+            self.connection, self.hot_table, self.dataset.table_key
+        ):
+            names = self.dataset.table_key
+        self.load_keys(self.hot_table, keys)
+        self._run("CREATE INDEX ON {keys} ({names})", names=column_list(names))
+        delete = (
+            f"DELETE FROM {{keys}} r USING {{trash}} o WHERE ({{old}}) = ({{new}}) AND {MOVE_COLUMN} = ANY({{ids}})"
+        )
+        for other in trashes:
+            if partitions.relation_exists(self.connection, other.trash):
+                ids = sql.Literal(list(other.committed_ids))
+                self._run(delete, trash=other.trash, old=column_list(names, "o"), new=column_list(names, "r"), ids=ids)
         return self.read_keys(KEYS)
 
     def read_recorded_keys(self, names: Sequence[str]) -> set[bytes]:

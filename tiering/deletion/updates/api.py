@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cache, partial
+from itertools import chain
 
 from psycopg2.extensions import connection as Connection
 
@@ -155,9 +156,17 @@ def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStat
             raise errors.AlreadyExists("update", dataset.name, cause, hint)
     for number, digest in digests.items():
         if digest == statement.digest(number):
-            hint = "To apply it to the same rows once more, give another --reason."
-            raise errors.AlreadyExists("update", dataset.name, f"update {number} has already done this", hint)
+            raise _describe_repetition(stores, dataset, number)
     return None
+
+
+def _describe_repetition(stores: Stores, dataset: Dataset, number: int) -> errors.AlreadyExists:
+    moves = stores.ledger.moves(dataset.name, list(State))
+    if any(move.details.delete_number == number and move.details.is_given_back for move in moves):
+        hint = f"Run `tiering undo --update {number}` for its other units, and then this command."
+        return errors.AlreadyExists("update", dataset.name, f"update {number} was undone only in part", hint)
+    hint = "To apply it to the same rows once more, give another --reason."
+    return errors.AlreadyExists("update", dataset.name, f"update {number} has already done this", hint)
 
 
 def _find_obstacle(stores: Stores, dataset: Dataset, statement: UpdateStatement, update: OpenUpdate) -> str | None:
@@ -192,15 +201,15 @@ def _describe_columns(layout: ColumnLayout) -> tuple[str, ...]:
 
 
 def _without_done_rows(stores: Stores, selection: deletion.SelectedRows, number: int) -> dict[Unit, set[bytes]]:
-    columns = read_layout(stores, selection.dataset).live
-    keys_by_unit = {}
-    for unit, keys in selection.keys.items():
-        with stores.hot.transaction("update", unit.name) as connection:
-            rows = open_update_trash(stores, connection, selection.dataset, unit, number, columns)
-            rows.load_keys(rows.hot_table, keys)
-            if pending_keys := rows.read_pending_keys():
-                keys_by_unit[unit] = pending_keys
-    return keys_by_unit
+    """Every unit's trash counts, because an edit of `unit` or of a row's time may have put a row into another."""
+    dataset = selection.dataset
+    columns = read_layout(stores, dataset).live
+    moves = [move for move in list_standing_moves(stores, dataset) if move.details.delete_number == number]
+    units = {move.unit.begin: move.unit for move in moves}.values()
+    with stores.hot.transaction("update", dataset.name) as connection:
+        trashes = [open_update_trash(stores, connection, dataset, unit, number, columns) for unit in units]
+        pending_keys = trashes[0].read_pending_keys(chain(*selection.keys.values()), trashes)
+    return {unit: keys & pending_keys for unit, keys in selection.keys.items() if keys & pending_keys}
 
 
 def update_rows(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
@@ -51,12 +50,13 @@ class UpdateSearch(TableCondition):
         """Map SQL for the position of a row's first violation to the causes."""
         change = self.change
         trials = {f"(SELECT {change.violation_sql} FROM {self._new_row})": list(change.violations)}
-        for column in change.columns:
-            # A cast cuts a text that is too long, where the assignment refuses it.
-            limit = re.fullmatch(r"character(?: varying)?\((\d+)\)", column.pg_type)
-            if limit and (text := change.expressions.get(column.name)):
-                is_too_long = f"length(rtrim((\n{text}\n)::text)) > {limit[1]}"
-                trials[f"CASE WHEN {is_too_long} THEN 0 END"] = [f"the type of {column.name}, {column.pg_type}"]
+        for name, text in change.expressions.items():
+            if pg_type := change.limited_types.get(name):
+                # A cast cuts a value that is too long, where the assignment refuses it unless only spaces are cut.
+                as_text = "({})::text[]" if pg_type.endswith("[]") else "rtrim(({})::text)"
+                whole = as_text.format(f"\n{text}\n")
+                cut = as_text.format(f"CAST((\n{text}\n) AS {pg_type})")
+                trials[f"CASE WHEN {whole} <> {cut} THEN 0 END"] = [f"the type of {name}, {pg_type}"]
         return trials
 
     @property

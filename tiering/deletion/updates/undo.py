@@ -6,7 +6,7 @@ and both can be killed and repeated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -16,6 +16,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.deletion.request import DeleteRequest
 from tiering.deletion.stores.update_checks import plan_change
+from tiering.deletion.stores.update_rows import UpdateTrash
 from tiering.deletion.updates.api import list_standing_moves, list_update_trash, prepare_request, set_open_update
 from tiering.deletion.updates.effects import open_update_trash, update_unit
 from tiering.lifecycle import Operation, UndoableMove, begin_operation, read_holds
@@ -70,7 +71,7 @@ def undo_update(
     """Undo the listed units of one update, and return them with their row counts. One that fails gets a `refusal`.
 
     Raises:
-        AlreadyExists: another update has not finished.
+        AlreadyExists: another update has not finished, or has changed the same rows since.
         TieringError: as for `begin_operation`.
     """
     moves = stores.ledger.read_moves([entry.move_id for entry in entries])
@@ -82,6 +83,7 @@ def undo_update(
             hint = f"Finish it, or run `tiering undo --update {other.number}` first."
             raise errors.AlreadyExists("undo", f"update {number}", f"update {other.number} has not finished", hint)
         request = prepare_request(stores, dataset, None, now, actor, reason)
+        _require_no_later_update(request, moves)
         # Any generated column may follow the ones that are set.
         field_ids = frozenset(column.field_id for column in request.read_layout(dataset).live)
         set_open_update(stores, dataset, OpenUpdate(number, "", field_ids), lambda _: None)
@@ -90,6 +92,42 @@ def undo_update(
             progress(entry.unit)
         set_open_update(stores, dataset, None, partial(_record_undo, request, results, moves))
     return results
+
+
+def _require_no_later_update(request: DeleteRequest, moves: Sequence[MoveRecord]) -> None:
+    """An undo would skip the rows that a later update has changed, and could not be repeated after that one's undo."""
+    number = moves[0].details.delete_number
+    own_moves = {move.unit.begin: move for move in moves}
+    for item, later in reversed(list_update_trash(request.stores, request.dataset)):
+        later_number = later.details.delete_number
+        if later_number <= number or item.begin not in own_moves:
+            continue
+        if _read_changed_keys(request, later) & _read_changed_keys(request, own_moves[item.begin]):
+            cause = f"update {later_number} has changed the same rows since"
+            hint = f"Run `tiering undo --update {later_number}` first, or correct the rows with another update."
+            raise errors.AlreadyExists("undo", f"update {number}", cause, hint)
+
+
+def _read_changed_keys(request: DeleteRequest, move: MoveRecord) -> set[bytes]:
+    with request.stores.hot.transaction("update", move.unit.name) as hot:
+        rows, sources = _open_recorded_rows(request, move, hot)
+        return rows.read_recorded_keys([sources[name] for name in request.dataset.key]) if sources else set()
+
+
+def _open_recorded_rows(
+    request: DeleteRequest, move: MoveRecord, hot: Connection
+) -> tuple[UpdateTrash, Mapping[str, str] | None]:
+    """Return a unit's trash, and its name for each column: none without its table, and None without its record."""
+    context = request.move_context(move)
+    number = move.details.delete_number
+    rows = open_update_trash(request.stores, hot, request.dataset, move.unit, number, context.columns())
+    with request.stores.warm.transaction("update", move.unit.name) as ledger:
+        items = [item for item in trash.lock_unit_trash(ledger, move.unit) if item.location == rows.trash]
+        field_ids = trash.field_ids(ledger, items[0]) if items else {}
+    if not items:
+        return rows, None
+    has_table = partitions.relation_exists(hot, rows.trash)
+    return rows, map_trashed_columns(context, hot, rows.trash, field_ids) if has_table else {}
 
 
 def _undo_unit(request: DeleteRequest, entry: UndoableMove, move: MoveRecord) -> UndoableMove:
@@ -124,18 +162,13 @@ def _replay(request: DeleteRequest, move: MoveRecord, *, is_backwards: bool) -> 
     dataset = request.dataset
     details = move.details
     context = request.move_context(move)
-    table = partitions.trash_table(move.unit, details.delete_number, "updated")
     names = [column.name for column in context.columns() if column.field_id in details.updated_field_ids]
-    with stores.warm.transaction("update", move.unit.name) as ledger:
-        items = [item for item in trash.lock_unit_trash(ledger, move.unit) if item.location == table]
-        field_ids = trash.field_ids(ledger, items[0]) if items else {}
     with stores.hot.transaction("update", move.unit.name) as hot:
-        rows = open_update_trash(stores, hot, dataset, move.unit, details.delete_number, context.columns())
-        if not (items and partitions.relation_exists(hot, table)):
-            if items and len(rows.committed_ids) == 1:  # it was killed before it changed a row
+        rows, sources = _open_recorded_rows(request, move, hot)
+        if not sources:
+            if sources is not None and len(rows.committed_ids) == 1:  # it was killed before it changed a row
                 return 0, 0
             raise errors.NotFound("update", move.unit.name, "the trash no longer has its values", "Only a backup does.")
-        sources = map_trashed_columns(context, hot, table, field_ids)
         if len(names) < len(details.updated_field_ids):
             raise errors.NotFound("update", move.unit.name, "a column that it set was dropped or converted since")
         if not is_backwards:
