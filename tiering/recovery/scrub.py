@@ -16,6 +16,7 @@ from tiering.lifecycle.integrity import (
     check_object,
     compare_listing,
     record_check,
+    warn_if_diverged,
 )
 from tiering.lifecycle.plan import FsckFinding, nearest_class
 from tiering.lifecycle.planning import require_dataset
@@ -58,6 +59,8 @@ def run_scrub(
     if not budget_gib > 0:
         raise errors.BadArgument("scrub", "the lake", f"a budget of {budget_gib} GiB is not positive")
     family = require_dataset(stores, dataset).family if dataset else ()
+    if dry_run:
+        warn_if_diverged(stores)
     with begin_operation(stores, Operation.SCRUB, actor, dry_run=dry_run):
         objects = [live for live in _live_objects(stores) if location in (None, live.location)]
         if family:

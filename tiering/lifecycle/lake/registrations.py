@@ -75,9 +75,18 @@ def refresh_catalogs(stores: Stores) -> list[TieringError]:
     return problems
 
 
-def follow_lake(stores: Stores, tables: Collection[str]) -> None:
-    """Refresh these tables in every remembered catalog. A failure only warns: the next sweep refreshes them too."""
-    for registration in registrations.list_registrations(stores.warm) if tables else ():
+def follow_lake(stores: Stores, tables: Collection[str], *, is_routine: bool = False) -> None:
+    """Refresh these tables in every remembered catalog. A failure only warns: the next sweep refreshes them too.
+
+    A routine change costs no query in a process that has no catalog's configuration. The sweep warns of that.
+    """
+    if not tables:
+        return
+    from tiering.stores.lake.registered import has_configured_catalog  # imports PyIceberg
+
+    if is_routine and not has_configured_catalog():
+        return
+    for registration in registrations.list_registrations(stores.warm):
         began_at = time.monotonic()
         if began_at < _retry_at.get(registration, 0):
             continue

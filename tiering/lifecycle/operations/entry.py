@@ -35,7 +35,7 @@ def begin_operation(
 ) -> Iterator[None]:
     """Run the body as an operation on datasets, of which the first names the lock. Operations can be nested.
 
-    A dry run only warns of diverged stores. `wait_seconds` is how much longer a taken lock is waited for.
+    A dry run checks only the datasets. `wait_seconds` is how much longer a taken lock is waited for.
 
     Raises:
         LeaseHeld: another process has one of the locks.
@@ -54,9 +54,7 @@ def begin_operation(
             for key in keys:
                 lock = stores.warm.hold_session_lock(key, running.name, running.subject, wait_seconds)
                 running.lock_checks.append(held.enter_context(lock))
-            if dry_run:
-                marks.warn_if_diverged(stores)
-            else:
+            if not dry_run:
                 _require_stores(stores, operation, actor, needs)
             _require_datasets(stores, operation, datasets, blocks_erasures=blocks_erasures)
             log.debug("began operation=%s subject=%s", operation.name, running.subject)
@@ -104,7 +102,7 @@ def _follow_up(stores: Stores, operation: Operation, running: RunningOperation, 
     """This runs without the locks, so it also follows the writes of an operation that has lost one."""
     if running.has_written and After.CACHE in operation.after:
         invalidate_cache(stores)
-    follow_lake(stores, running.lake_tables)
+    follow_lake(stores, running.lake_tables, is_routine=operation is Operation.MOVE)
     if running.has_written and After.MARKS in operation.after:
         lake_only = Before.RECONCILED_LAKE in operation.before
         marks.advance_marks(stores, () if lake_only else needs)

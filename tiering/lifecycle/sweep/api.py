@@ -47,7 +47,9 @@ def run_sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = Fals
 
 
 def _sweep_stores(stores: Stores, now: datetime, actor: str, *, dry_run: bool) -> list[SweepResult]:
-    if not dry_run:
+    if dry_run:
+        marks.warn_if_diverged(stores)
+    else:
         erased.synchronize_records(stores)
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
         run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)

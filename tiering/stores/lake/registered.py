@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.catalog import Catalog, list_catalogs, load_catalog
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError, NotInstalledError, TableAlreadyExistsError
 from sqlalchemy import inspect
@@ -93,6 +93,11 @@ class ExternalCatalog:
 
     def _full_name(self, table: str) -> str:
         return f"{self._name}.{self._namespace}.{table}"
+
+
+def has_configured_catalog() -> bool:
+    """Return whether PyIceberg's configuration names a catalog."""
+    return bool(list_catalogs())
 
 
 def _is_own_catalog(catalog: Catalog) -> bool:
