@@ -19,6 +19,8 @@ from tiering.policy.spans import unit_bounds
 
 RATIO_MAX = 2.0
 MEMORY_MB_MAX = 600.0
+PAIRS = 3
+"""Also at the small size: the servers' background work makes a single pair vary by half."""
 DATABASE = "bench_update"
 PRICES = ("open", "high", "low", "close")
 WARM_AGES = (45, 46)
@@ -67,7 +69,7 @@ def measure_update(context: BenchmarkContext) -> Iterator[Row]:
     directory = _prepare(context, rows)
     _run(context, directory, 0, "delete")  # compiles the kernels, and gives each unit a rewritten copy
     pairs = []
-    for symbol in range(1, 1 + context.repeats):
+    for symbol in range(1, 1 + PAIRS):
         updated = _run(context, directory, symbol, "update")
         deleted = _run(context, directory, symbol, "delete")
         assert updated["document"]["row_count"] == deleted["document"]["row_count"]
