@@ -100,15 +100,15 @@ def update(
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Update the rows of a table that satisfy a condition, in every tier.
+    """Update the rows that satisfy a condition, in every tier.
 
-    PostgreSQL evaluates the expressions, and only the units that have such rows are rewritten. `tiering undo --update`
+    PostgreSQL evaluates the expressions, and only a table's units with such rows are rewritten. `tiering undo --update`
     restores the old values within the undo window. On a terminal it shows some values and asks first. After a crash,
     run the same command again: no row is changed twice. See docs/runbooks/update.md.
 
     Examples:
-        tiering update market_bars --set "close = close / 2" --where "symbol = 'AAPL'" --dry-run
-        tiering update market_bars --set "close = close / 2" --where "symbol = 'AAPL'" --reason "split"
+        tiering update orders --set "total = 0" --where "id = 7" --dry-run
+        tiering update market_bars --set "low = low / 2" --where "symbol = 'A'"
     """
     from tiering.deletion import UpdateStatement, parse_assignments, select_update, update_rows
     from tiering.lifecycle.integrity import warn_if_diverged

@@ -36,7 +36,7 @@ def undo(
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Undo a move, an expiry, a delete or an update while its trash exists.
+    """Undo a move, expiry, delete or update while its trash exists.
 
     Returns a unit to the copy that its last move superseded, and gives merged or deleted rows back to the hot tier. No
     row is lost. Without a unit, --expired, --since, --delete or --update, it lists what can be undone, and until when.
