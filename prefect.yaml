@@ -408,7 +408,7 @@ deployments:
     description: Recovers stores to a point in time; waits for approval in the UI before it writes.
     tags: [tiering, recovery]
     entrypoint: flows.drill.recover
-    parameters: {to: latest, into: {}, timeline: null, incident: complete_outage, cluster: '', stores: null, check: null, directory: recovered}
+    parameters: {to: latest, into: {}, timeline: null, incident: complete_outage, cluster: '', stores: null, check: null, directory: recovered, sessions: true}
     work_pool: *work_pool
     concurrency_limit: null
     schedules: []
@@ -672,7 +672,7 @@ generated:
   flows.backup.backup/lake-full: 169775 e15cef 27b4b5 dda446 809c68 f911b0
   flows.backup.backup_retention/all: 79ef44 8e8167 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 962408 a84cd4 9bff0c dda446 809c68 c18bd3
-  flows.drill.recover/on-demand: ab6304 886549 8aa589 dda446 74234e 4f53cd
+  flows.drill.recover/on-demand: ab6304 886549 90d370 dda446 74234e 4f53cd
   flows.repair.repair/on-demand: 3ea7d0 886549 d75da4 dda446 74234e 4f53cd
   flows.drill.dr_drill/tier-1: 522aae 4e494b 8e3e35 dda446 809c68 ca9715
   flows.drill.dr_drill/tier-2: c7e665 4e494b 225a2a dda446 809c68 12b844

@@ -382,7 +382,7 @@ def _backup_maintenance_deployments() -> Iterator[Deployment]:
     yield Deployment("backup.log_gaps", "all", text, ("backup", "log"), {"at": None}, times, needs)
     text = "Recovers stores to a point in time; waits for approval in the UI before it writes."
     target: dict[str, object] = {"to": "latest", "into": {}, "timeline": None, "incident": "complete_outage"}
-    target |= {"cluster": "", "stores": None, "check": None, "directory": "recovered"}
+    target |= {"cluster": "", "stores": None, "check": None, "directory": "recovered", "sessions": True}
     yield Deployment("drill.recover", "on-demand", text, ("recovery",), target, (), needs, pauses=True)
     text = "Gets rows back after a mistaken DELETE, UPDATE or DROP; waits for approval in the UI before it writes."
     rows: dict[str, object] = {"table": "", "to": None, "where": "", "replace": False, "columns": None}
