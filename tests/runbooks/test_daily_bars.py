@@ -54,7 +54,7 @@ def tiers(site):
     return {unit["tier"] for unit in site.ok("explain", "market_bars", "--json").json["units"]}
 
 
-@follows(PAGE, "Schedule it", "Repeat older days")
+@follows("../guides/daily-bars", "Schedule it", "Repeat older days")
 def test_daily_bars_equal_the_aggregate_of_a_plain_table(site, shell):
     site.sql("CREATE TABLE plain_bars (LIKE hot.market_bars INCLUDING INDEXES)")
     site.sql(MINUTES)
