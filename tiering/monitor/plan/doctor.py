@@ -254,7 +254,8 @@ def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:
             server, "backups", DoctorVerdict.LIMIT, "this service does not allow replication (PSYNC)", remedy
         )
     elif not facts.may_replicate:
-        remedy = "On every node, give the user `+psync` and the other ACL rules of docs/guides/access.md."
+        remedy = "On every node, add `+replconf +psync +config|get` to the user with ACL SETUSER."
+        remedy += " If it lacks more than the admin commands, give it the rules of docs/guides/access.md."
         yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, "our user is not allowed to replicate", remedy)
     elif facts.ending_fields:
         hashes = plural(facts.ending_fields, "hash", "hashes")
