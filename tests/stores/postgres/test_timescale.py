@@ -442,9 +442,11 @@ def test_chunks_are_no_obstacle_of_an_owners_hypertable(connection: Connection) 
            SELECT compress_chunk(chunk) FROM show_chunks('hot.readings') chunk LIMIT 1""",
     )
     layout = table_layout_of(connection, replace(BARS, table="hot.readings", key=("id", "ts")))
-    assert layout.take_inventory(connection) == []
+    (warning,) = layout.take_inventory(connection)  # of the policy: it has a warm age, and units shorter than a chunk
+    assert not warning.is_blocking
+    assert "Remove `hot_to_warm` from its class. Write `unit: 7d`." in warning.remedy
     execute(connection, "ALTER TABLE hot.readings ADD source regclass")
-    assert [obstacle.name for obstacle in layout.take_inventory(connection)] == ["source"]
+    assert [obstacle.name for obstacle in layout.take_inventory(connection) if obstacle != warning] == ["source"]
 
 
 @pytest.mark.parametrize("is_of_earlier_release", [False, True])
