@@ -340,7 +340,8 @@ def open_counters(settings):
     """An ordinary table with a cold, a warm and a hot row."""
     script = f"""CREATE DOMAIN public.code AS varchar(3);
         CREATE TABLE public.visits (id int PRIMARY KEY, person text, ts timestamptz, note int,
-                                    code public.code, codes varchar(3)[], flags bit(2));
+                                    code public.code, codes varchar(3)[], flags bit(2),
+                                    label varchar(3) GENERATED ALWAYS AS ('#' || note::text) STORED);
         CREATE INDEX ON public.visits (ts);
         INSERT INTO public.visits VALUES (1, 'anna', '{time_of(COLD)}', 0), (2, 'anna', '{time_of(WARM)}', 0),
                                          (3, 'anna', '{time_of(HOT)}', 0)"""
@@ -368,6 +369,9 @@ def test_lengths_and_unvalidated_checks_are_tried_on_moved_rows_before_any_write
             with pytest.raises(errors.RowsRefused, match=f"the type of {name}"):
                 select(notes, **{name: f"CASE WHEN id = 1 THEN {wrong} ELSE {right} END"})
             select(notes, **{name: right})
+        with pytest.raises(errors.RowsRefused, match="the type of label"):
+            select(notes, note="CASE WHEN id = 1 THEN 100 ELSE 10 END")
+        select(notes, note="10")
         with pytest.raises(errors.PermanentError, match="the current time"):
             select(notes, "ts < ('now'::text)::timestamptz", note="1")
         notes.sql("ALTER TABLE visits ADD CONSTRAINT recent CHECK (id > 1) NOT VALID")

@@ -371,6 +371,28 @@ def test_an_update_is_not_undone_before_a_later_one_of_the_same_rows(prices):
 
 
 @pytest.mark.slow
+def test_an_interrupted_update_whose_undo_was_refused_does_not_pass_for_done(prices):
+    number = interrupt_update(prices)
+    entries = [replace(entry, refusal="it has expired since") for entry in list_updates(prices.stores, prices.dataset)]
+    undo_update(prices.stores, prices.dataset, entries, TODAY, "test", "")
+
+    with pytest.raises(errors.AlreadyExists, match=f"update {number} has changed only some of its rows"):
+        update(prices)
+
+    assert read_prices(prices) == HALVED | {COLD: 100}
+    update(prices, "person = 'anna' AND price = 100")
+    assert read_prices(prices) == HALVED
+
+
+@pytest.mark.slow
+def test_a_value_that_cannot_be_computed_gets_a_hint_about_set(prices):
+    with pytest.raises(errors.PermanentError, match=r"division by zero.*--set"):
+        update(prices, price="price / (price - 100)")
+
+    assert read_prices(prices) == UNCHANGED
+
+
+@pytest.mark.slow
 def test_an_update_that_was_undone_in_part_does_not_pass_for_done(prices):
     number = interrupt_update(prices)
     undo_update(prices.stores, prices.dataset, list_updates(prices.stores, prices.dataset)[:1], TODAY, "test", "")

@@ -121,12 +121,15 @@ class TableCondition(DeleteCondition):
         try:
             return query_by_chunks(self.stores, self.dataset, statement, QueryOptions(self.now, log.warning))
         except BadQuery as exc:
-            hint = (
-                "PostgreSQL evaluates the condition. Write what follows WHERE in "
-                f'`tiering query --engine postgres "SELECT * FROM {self.dataset.name} WHERE …"`.'
-            )
             cause = exc.cause.replace("argument of CASE/WHEN", "a condition")
-            raise BadQuery(self.operation, self.dataset.name, cause, hint) from exc
+            raise BadQuery(self.operation, self.dataset.name, cause, self._hint) from exc
+
+    @property
+    def _hint(self) -> str:
+        return (
+            "PostgreSQL evaluates the condition. Write what follows WHERE in "
+            f'`tiering query --engine postgres "SELECT * FROM {self.dataset.name} WHERE …"`.'
+        )
 
 
 def key_expressions(stores: Stores, dataset: Dataset) -> list[str]:

@@ -44,6 +44,7 @@ from tiering.model.text import plural
 from tiering.policy.spans import add_span
 from tiering.query.postgres.api import list_tiered_tables
 from tiering.stores.ledger import table_evidence
+from tiering.stores.ledger.audit import list_audit_details
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.reconciliation import unreported_audit_rows
 from tiering.stores.ledger.records import MoveRecord, TrashRecord
@@ -165,6 +166,13 @@ def _describe_repetition(stores: Stores, dataset: Dataset, number: int) -> error
     if any(move.details.delete_number == number and move.details.is_given_back for move in moves):
         hint = f"Run `tiering undo --update {number}` for its other units, and then this command."
         return errors.AlreadyExists("update", dataset.name, f"update {number} was undone only in part", hint)
+    with stores.warm.transaction("update", dataset.name, read_only=True) as connection:
+        finished_numbers = {details["update"] for _, details in list_audit_details(connection, "update-done")}
+    # An undo closes an interrupted update even if every unit refuses it.
+    if number not in finished_numbers:
+        cause = f"update {number} has changed only some of its rows, and was not undone"
+        hint = f"Run `tiering undo --update {number}` first, or give a --where that selects only the other rows."
+        return errors.AlreadyExists("update", dataset.name, cause, hint)
     hint = "To apply it to the same rows once more, give another --reason."
     return errors.AlreadyExists("update", dataset.name, f"update {number} has already done this", hint)
 

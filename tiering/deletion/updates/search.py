@@ -28,6 +28,12 @@ class UpdateSearch(TableCondition):
 
     operation: ClassVar[str] = "update"
 
+    @property
+    @override
+    def _hint(self) -> str:
+        statement = f"SELECT expression FROM {self.dataset.name} WHERE …"
+        return f'PostgreSQL evaluates --set and --where. Try them in `tiering query --engine postgres "{statement}"`.'
+
     @override
     def find_keys(self, span: Span | None) -> SelectedKeys:
         """Also raises RowsRefused if a new row would violate a constraint, and Unsupported if one has no usable key."""
@@ -50,25 +56,32 @@ class UpdateSearch(TableCondition):
         """Map SQL for the position of a row's first violation to the causes."""
         change = self.change
         trials = {f"(SELECT {change.violation_sql} FROM {self._new_row})": list(change.violations)}
-        for name, text in change.expressions.items():
+        for name, text in {**change.expressions, **change.generated}.items():
             if pg_type := change.limited_types.get(name):
                 # A cast cuts a value that is too long, where the assignment refuses it unless only spaces are cut.
                 as_text = "({})::text[]" if pg_type.endswith("[]") else "rtrim(({})::text)"
                 whole = as_text.format(f"\n{text}\n")
                 cut = as_text.format(f"CAST((\n{text}\n) AS {pg_type})")
-                trials[f"CASE WHEN {whole} <> {cut} THEN 0 END"] = [f"the type of {name}, {pg_type}"]
+                trial = f"CASE WHEN {whole} <> {cut} THEN 0 END"
+                if name in change.generated:
+                    trial = f"(SELECT {trial} FROM {self._assigned_values})"
+                trials[trial] = [f"the type of {name}, {pg_type}"]
         return trials
+
+    @property
+    def _assigned_values(self) -> str:
+        """A subquery whose columns hide those of the enclosing statement's row that are set."""
+        return f"(SELECT {', '.join(self._cast_values(self.change.expressions))}) assigned"
 
     @property
     def _new_row(self) -> str:
         """A subquery for the enclosing statement's row after the update, with the columns that its constraints need."""
         change = self.change
-        assigned = self._cast_values(change.expressions)
         values = self._cast_values(change.generated)
         for column in read_layout(self.stores, self.dataset).live:
             if column.name not in change.generated and mentions_name(change.violation_sql, column.name):
                 values.append(quote_identifier(column.name))
-        return f"(SELECT {', '.join(values)} FROM (SELECT {', '.join(assigned)}) assigned) {quote_identifier(NEW_ROW)}"
+        return f"(SELECT {', '.join(values)} FROM {self._assigned_values}) {quote_identifier(NEW_ROW)}"
 
     def _cast_values(self, expressions: Mapping[str, str]) -> list[str]:
         columns = [column for column in self.change.columns if column.name in expressions]
