@@ -20,7 +20,7 @@ from tiering.backup.plan.wal import consistent_at, parse_target
 from tiering.backup.postgres import restore
 from tiering.backup.postgres.backups import PostgresBackups
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.model.backup import BackupState, StoreName, lsn_number, lsn_text
+from tiering.model.backup import BackupKind, BackupState, StoreName, lsn_number, lsn_text
 from tiering.recovery.recover import open_recovery, plan_recovery
 
 SET_INDEX_READY = "UPDATE pg_index SET indisready = %s WHERE indexrelid = 'entries_pkey'::regclass"
@@ -92,6 +92,30 @@ def test_a_backup_with_a_damaged_index_fails_its_test_restore(backups, backup):
         backups.prove(backup, datetime.now(UTC))
 
     assert backups.catalogue.entry(backup.backup_id).state is BackupState.FAILED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damaged_kind", [BackupKind.FULL, BackupKind.INCREMENTAL])
+def test_the_backup_whose_damage_fails_an_incremental_one_gets_no_further_children(tmp_path, damaged_kind):
+    with tempfile.TemporaryDirectory(prefix="tiering-pgb-") as name:
+        Path(name).chmod(0o711)
+        with open_world(Path(name), DirectoryObjects(tmp_path)) as own, own.streaming() as receiver:
+            drop_spare_databases(own.stack, ("prefect", "trading_warm", "template0", "template1"))
+            taken = {kind: own.backup(kind) for kind in (BackupKind.FULL, BackupKind.INCREMENTAL)}
+            own.insert(0, 2)
+            own.await_stored(receiver)
+            path = tmp_path / taken[damaged_kind].objects[-1].name
+            path.write_bytes(path.read_bytes()[:-1])
+            backups = PostgresBackups(open_catalogue(tmp_path), scratch_dir=MEMORY)
+
+            with pytest.raises(errors.CorruptCopy):
+                backups.prove(taken[BackupKind.INCREMENTAL], datetime.now(UTC))
+
+            states = {kind: backups.catalogue.entry(backup.backup_id).state for kind, backup in taken.items()}
+            failed_kinds = {kind for kind, state in states.items() if state is BackupState.FAILED}
+            assert failed_kinds == {damaged_kind, BackupKind.INCREMENTAL}
+            parent_id = None if damaged_kind is BackupKind.FULL else taken[BackupKind.FULL].backup_id
+            assert own.backup(BackupKind.INCREMENTAL).parent_id == parent_id
 
 
 def test_a_server_before_or_past_the_target_or_of_another_cluster_is_refused(world, backup):

@@ -55,8 +55,9 @@ from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFind
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal_stream import WalStream
+from tiering.backup.verdicts import is_inconclusive
 from tiering.embedded import LocalScratchPostgres, find_postgres_bin
-from tiering.errors import BadArgument, HeldError, NotFound, VerificationError
+from tiering.errors import BadArgument, HeldError, NotFound, TieringError, VerificationError
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName, lsn_number, lsn_text
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import plural
@@ -114,7 +115,11 @@ class PostgresBackups(StoreBackups):
         scratch = self._scratch_postgres()
         timeline = int(str(backup.facts["timeline"]))
         target = RecoveryTarget(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
-        with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, scratch.directory() as temp_dir:
+        with (
+            self._verifying_parent_on_failure(backup, now),
+            self.catalogue.record_check(backup, BackupState.PROVEN, now) as details,
+            scratch.directory() as temp_dir,
+        ):
             started_at = time.monotonic()
             tools = tools.of_version(int(str(backup.facts["server_version"])), backup.backup_id)
             verify_configuration(self.catalogue.vault, backup)
@@ -141,6 +146,19 @@ class PostgresBackups(StoreBackups):
             if backup.facts.get("data_checksums") == "on":
                 tools.check_pages(restored.directory)
         return details
+
+    @contextmanager
+    def _verifying_parent_on_failure(self, backup: Backup, now: datetime) -> Iterator[None]:
+        """The damage may be in the full backup, on which later incremental ones would build unless it is FAILED."""
+        try:
+            yield
+        except TieringError as exc:
+            if backup.parent_id and not is_inconclusive(exc):
+                try:
+                    self.verify(self.catalogue.entry(backup.parent_id).backup, now)
+                except TieringError as parent_error:
+                    log.warning("its full backup does not pass either, so take a new one: %s", parent_error.cause)
+            raise
 
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
