@@ -83,6 +83,10 @@ def test_doctor_names_only_a_line_that_is_valid_and_saves_traffic():
     assert remedies(POLICY, POSTGRES, price=0.001) == []
 
 
+def test_doctor_does_not_advise_fewer_test_restores_to_save_cents():
+    assert remedies(POLICY, replace(FILES, stored_bytes={BackupKind.FULL: 10**6})) == []
+
+
 def test_only_aws_in_dollars_has_a_default_price():
     aws = "https://s3.us-east-1.amazonaws.com?sse=AES256"
     assert download_price(Prices(), "backups", aws) == 0.09

@@ -22,7 +22,8 @@ AWS_RETRIEVAL_GIB = {StorageClass.STANDARD_IA: 0.01, StorageClass.GLACIER_IR: 0.
 AWS_MINIMUM_DAYS = {StorageClass.STANDARD_IA: 30, StorageClass.GLACIER_IR: 90, StorageClass.DEEP_ARCHIVE: 180}
 
 _TEST_RESTORES = {"weekly sat 06:00 UTC": timedelta(days=7), "daily 06:00 UTC": timedelta(days=1)}
-_SAVING_MIN = 0.2
+_SAVED_SHARE_MIN = 0.2
+_SAVED_COST_MIN = 1.0  # a month; less is no reason to test fewer backups
 _AGES_BEGIN = datetime(2024, 1, 1, tzinfo=UTC)
 
 ClassBytes = Mapping[tuple[str, str], int]
@@ -70,7 +71,7 @@ def price_downloads(
     copied_bytes = estimator.lake_copies(lake_sizes) if lake_sizes else 0.0
     amounts = (
         ("backups and test restores", estimator.all_checks(), vault_gib),
-        ("lake objects to back up", copied_bytes, lake_gib),
+        ("new lake objects, at the recent rate", copied_bytes, lake_gib),
         ("drills", estimator.drills(), vault_gib),
         ("archivers and monitor", archive_bytes + estimator.monitor(), vault_gib),
     )
@@ -146,7 +147,8 @@ def check_traffic(
         for schedule, interval in _TEST_RESTORES.items():
             lower_bytes = sum(map(estimator.with_test_restores(rules.store, interval).checks, sources))
             is_allowed = rules.retention[BackupKind.FULL] >= proven_retention(interval, rules.log_window)
-            if is_allowed and lower_bytes <= (1 - _SAVING_MIN) * size_bytes:
+            saved_share = 1 - lower_bytes / size_bytes
+            if is_allowed and saved_share >= _SAVED_SHARE_MIN and saved_share * traffic >= _SAVED_COST_MIN:
                 text = f"checks download {format_bytes(round(size_bytes))} a month for {traffic:.2f} {prices.currency}"
                 text += f", while storing the backups costs {storage:.2f}"
                 remedy = f"In backup_strategy.{rules.store}, write `test_restore: {schedule}`, which lowers that to"
