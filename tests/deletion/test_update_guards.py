@@ -376,7 +376,7 @@ def test_an_interrupted_update_whose_undo_was_refused_does_not_pass_for_done(pri
     entries = [replace(entry, refusal="it has expired since") for entry in list_updates(prices.stores, prices.dataset)]
     undo_update(prices.stores, prices.dataset, entries, TODAY, "test", "")
 
-    with pytest.raises(errors.AlreadyExists, match=f"update {number} has changed only some of its rows"):
+    with pytest.raises(errors.AlreadyExists, match=f"update {number} is applied only in part"):
         update(prices)
 
     assert read_prices(prices) == HALVED | {COLD: 100}

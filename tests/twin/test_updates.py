@@ -93,7 +93,7 @@ def test_an_update_does_not_continue_after_the_hot_database_has_lost_its_trash(s
             pair.command(*increment(pair, "second"))
         with pytest.raises(Failed, match="no longer has its values"):
             pair.command("undo", "--update", pair.last_update_number())
-        with pytest.raises(Failed, match="has already done this"):
+        with pytest.raises(Failed, match="is applied only in part"):
             pair.command(*increment(pair, "second"))
 
         assert pair.command("query", f"SELECT max(c0) FROM {pair.name}")["rows"] == [[2]]

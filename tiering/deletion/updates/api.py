@@ -163,18 +163,15 @@ def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStat
 
 def _describe_repetition(stores: Stores, dataset: Dataset, number: int) -> errors.AlreadyExists:
     moves = stores.ledger.moves(dataset.name, list(State))
-    if any(move.details.delete_number == number and move.details.is_given_back for move in moves):
-        hint = f"Run `tiering undo --update {number}` for its other units, and then this command."
-        return errors.AlreadyExists("update", dataset.name, f"update {number} was undone only in part", hint)
+    is_partly_undone = any(move.details.delete_number == number and move.details.is_given_back for move in moves)
+    # An undo closes an interrupted update even if every unit refuses it, so only the audit trail knows its end.
     with stores.warm.transaction("update", dataset.name, read_only=True) as connection:
-        finished_numbers = {details["update"] for _, details in list_audit_details(connection, "update-done")}
-    # An undo closes an interrupted update even if every unit refuses it.
-    if number not in finished_numbers:
-        cause = f"update {number} has changed only some of its rows, and was not undone"
-        hint = f"Run `tiering undo --update {number}` first, or give a --where that selects only the other rows."
-        return errors.AlreadyExists("update", dataset.name, cause, hint)
-    hint = "To apply it to the same rows once more, give another --reason."
-    return errors.AlreadyExists("update", dataset.name, f"update {number} has already done this", hint)
+        has_finished = any(details["update"] == number for _, details in list_audit_details(connection, "update-done"))
+    if has_finished and not is_partly_undone:
+        hint = "To apply it to the same rows once more, give another --reason."
+        return errors.AlreadyExists("update", dataset.name, f"update {number} has already done this", hint)
+    hint = f"Run `tiering undo --update {number}` first. If that is refused, select only the rows that lack the change."
+    return errors.AlreadyExists("update", dataset.name, f"update {number} is applied only in part", hint)
 
 
 def _find_obstacle(stores: Stores, dataset: Dataset, statement: UpdateStatement, update: OpenUpdate) -> str | None:
