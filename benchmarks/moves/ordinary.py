@@ -62,9 +62,10 @@ def _cpu(found: Found) -> float:
     return sum(found["cpu"].values())
 
 
-def cpu_seconds_in(ground: BenchmarkContext, rows: int, project: Path) -> float:
-    """Move that many rows with the code of a checkout; return the CPU seconds, servers included."""
-    return _cpu(_once(ground, rows, is_ours=True, project=project))
+def seconds_in(ground: BenchmarkContext, rows: int, project: Path) -> tuple[float, float]:
+    """Move that many rows with the code of a checkout; return the CPU seconds with the servers', and the elapsed."""
+    found = _once(ground, rows, is_ours=True, project=project)
+    return _cpu(found), found["seconds"]
 
 
 def beside_a_script(ground: BenchmarkContext) -> Iterator[Row]:

@@ -36,13 +36,15 @@ LATEST_BACKUP = "latest.backup_cpu_s"
 LATEST_RESTORE = "latest.restore_cpu_s"
 RESTORE_SCALE_MIN = 20
 """About 300 MB, so that the restore outweighs the start of its process."""
-LATEST_ORDINARY = "latest.ordinary_cpu_s"
+LATEST_ORDINARY = ("latest.ordinary_cpu_s", "latest.ordinary_elapsed_s")
 ORDINARY_ROWS_MIN = 500_000
 """With fewer rows, the fixed cost of twelve units would hide a higher cost per row."""
 LATEST_STATUS = "latest.status_cpu_s"
 LATEST_QUERY = "latest.query_cpu_s"
 NOISE = (1.2, 1.05)
 """What still counts as no slower, at the small and at the full size."""
+ELAPSED_NOISE = 1.5
+"""The same for elapsed time, which also shows pauses and lock waits, but depends on the disk and other load."""
 LATEST_PAIRS = 5
 """Also at the small size, because these rows decide whether `make bench` fails."""
 DAY = "released.day_cpu_s"
@@ -141,10 +143,11 @@ def latest_moves(ground: BenchmarkContext) -> Iterator[Row]:
 def latest_ordinary(ground: BenchmarkContext) -> Iterator[Row]:
     rows = max(ORDINARY_ROWS_MIN, ground.rows)
     pairs = _pairs(
-        ground, lambda project: partial(ordinary.cpu_seconds_in, ground, rows, project), warm_up=False, release=LATEST
+        ground, lambda project: partial(ordinary.seconds_in, ground, rows, project), warm_up=False, release=LATEST
     )
     note = f"{rows:,} rows of an ordinary table to the lake, in 12 units; PostgreSQL and S3 included"
-    yield lower(LATEST_ORDINARY, "s", pairs, LATEST, ground.size(*NOISE), note)
+    for index, (name, margin) in enumerate(zip(LATEST_ORDINARY, (ground.size(*NOISE), ELAPSED_NOISE), strict=True)):
+        yield lower(name, "s", [(ours[index], theirs[index]) for ours, theirs in pairs], LATEST, margin, note)
 
 
 def tenfold_day(ground: BenchmarkContext) -> Iterator[Row]:
@@ -258,7 +261,7 @@ GROUPS = (
     Group((LATEST_DOCUMENTS,), latest_documents, services=WITH_MONGO),
     Group((LATEST_BACKUP,), latest_backup),
     Group((LATEST_RESTORE,), latest_restore),
-    Group((LATEST_ORDINARY,), latest_ordinary),
+    Group(LATEST_ORDINARY, latest_ordinary),
     Group((LATEST_STATUS,), latest_status),
     Group((LATEST_QUERY,), latest_query),
 )
