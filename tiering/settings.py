@@ -349,8 +349,8 @@ def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
         SettingsError: a variable is missing or malformed; the message names it.
     """
     hint = (
-        "Set TIERING_BACKUP_KEY and the backup location from the recovery kit: TIERING_BACKUP_DIR, or "
-        "TIERING_BACKUP_BUCKET with TIERING_BACKUP_S3_* or TIERING_S3_*."
+        "See docs/reference/settings.md. A restore needs the recovery kit: TIERING_BACKUP_KEY, and TIERING_BACKUP_DIR "
+        "or TIERING_BACKUP_BUCKET with TIERING_BACKUP_S3_* or TIERING_S3_*."
     )
     return _load_model(RecoverySettings, env_file, hint)
 

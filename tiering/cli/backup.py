@@ -210,7 +210,7 @@ def backup(
 ) -> None:
     """Take a backup and verify it by a test restore.
 
-    Reads the backup back, then starts a temporary server on it and checks the data. A side copy, which
+    Starts a temporary server on the backup and checks the data; --no-prove only reads it back. A side copy, which
     `tiering restore` makes, is refused unless you pass --primary. After pg_upgrade, --primary makes `latest` follow
     the new cluster.
 
