@@ -61,6 +61,8 @@ def pytest_configure() -> None:
     """Treat SIGTERM like Ctrl-C, so that fixtures stop their servers, and give all output the width of a pipe."""
     # Otherwise parallel workers inherit the COLUMNS that importing readline exports, and wrap unlike a single process.
     os.environ["COLUMNS"] = str(PIPE_COLUMNS)
+    # Otherwise Typer adds and deletes this in each in-process command, and a thread that copies the environment fails.
+    os.environ["PYDANTIC_DISABLE_PLUGINS"] = "1"
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     share_no_lock_with_forks()
 
