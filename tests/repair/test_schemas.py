@@ -365,7 +365,7 @@ def test_a_lost_lock_against_erasures_stops_the_writes(apps):
                      AND objid::bigint = hashtextextended('tiering.erase', 0) & 4294967295"""
     ran = repair_overtaken(app, "people", "people", terminate)
     assert not app.own("TABLE people")
-    assert "lock against erasures was lost" in ran.err
+    assert "its lock was lost" in ran.err
 
 
 def test_a_kept_copy_is_used_again_until_an_erasure_whose_rows_need_no_parents(apps):

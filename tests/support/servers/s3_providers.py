@@ -18,7 +18,7 @@ from tests.support.servers.http_proxy import Answer, http_proxy
 from tiering.model.buckets import PROVIDER_OPTIONS
 
 DOMAINS = dict(zip(("oss", "cos", "b2", "r2", "gcs"), PROVIDER_OPTIONS, strict=True))
-_HOST = "store.localhost"
+_HOST = "store.test"  # reached through our proxy, which Tiering would bypass for a name under .localhost
 
 
 def error(status, code, message="", **headers):
