@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.setups.visits import ANN, NEW_DAY, Visits
+from tests.support.setups.visits import ANN, NEW_DAY, OLD_DAY, Visits
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("native_timescale")]
 ONE_MINUTE = f"at = '{NEW_DAY} 00:07:00+00'"
@@ -60,6 +60,21 @@ def test_a_person_in_every_batch_is_erased_and_the_chunk_compressed_again(fresh_
     site.twin(f"DELETE FROM visits WHERE person = {ANN}")
     site.assert_equals_twin()
     assert site.size_bytes() < 2.5 * size_before
+
+
+def test_an_update_is_refused_while_a_chunk_is_compressed_and_then_reaches_every_tier(fresh_settings, tmp_path):
+    site = Visits.create(fresh_settings, tmp_path, people=10, days=(OLD_DAY, NEW_DAY))
+    site.move("visits", "hot-to-warm", "warm-to-cold")
+    assert site.sql("SELECT tier FROM tiering.unit WHERE row_count > 0") == [("cold",)]
+    words = ("update", "visits", "--set", "clicks = clicks + 1", "--where", f"person = '{ANN}'", "--reason", "a test")
+    assert "compressed chunks" in site.tiering(*words, "--yes").err
+
+    site.own("SELECT public.decompress_chunk(public.show_chunks('visits'), if_compressed => true)")
+    site.ok(*words, "--yes")
+
+    site.twin(f"UPDATE visits SET clicks = clicks + 1 WHERE person = '{ANN}'")
+    site.ok("untier", "visits")
+    site.assert_equals_twin()
 
 
 def test_a_load_replaces_a_compressed_row(site, tmp_path):

@@ -51,3 +51,14 @@ def test_a_widened_column_is_named_with_a_way_out_that_works(site, table):
     site.move("bars", "hot-to-warm", "compress")
     assert site.sql("SELECT is_compressed FROM tiering.unit") == [(True,)]
     assert site.sql("SELECT count(*) FROM live.bars") == [(40_001,)]
+
+
+def test_an_update_reaches_a_compressed_warm_chunk_and_is_undone(site, table):
+    notes = "SELECT count(*) FROM live.bars WHERE note LIKE 'x%'"
+    words = ("--set", "note = 'x' || note", "--where", "symbol IN ('0', '7')", "--reason", "a test", "--yes")
+    site.ok("update", "bars", *words)
+    assert site.sql(notes) == [(999 + 1 + 1000,)]  # symbol 0 also has the hot row
+    site.move("bars", "compress")
+    [(number,)] = site.sql("SELECT details ->> 'update' FROM tiering.audit WHERE action = 'update-done'")
+    site.ok("undo", "--update", number)
+    assert site.sql("SELECT count(*), sum(note::int) FROM live.bars") == [(40_001, sum(range(40_001)) + 1)]
