@@ -157,7 +157,8 @@ class PostgresBackups(StoreBackups):
                 try:
                     self.verify(self.catalogue.entry(backup.parent_id).backup, now)
                 except TieringError as parent_error:
-                    log.warning("its full backup does not pass either, so take a new one: %s", parent_error.cause)
+                    verdict = "could not be checked" if is_inconclusive(parent_error) else "fails too (take a new one)"
+                    log.warning("its full backup %s: %s", verdict, parent_error.cause)
             raise
 
     @override
