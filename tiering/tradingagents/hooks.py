@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from tiering.errors import CommitConflict, LeaseHeld
+from tiering.errors import CommitConflict
 from tiering.hooks.interface import Platform
 from tiering.policy.trading_names import ORIGINALS, is_originals
-from tiering.stores.advisory_locks import Lock
-from tiering.stores.postgres.connection import Postgres
 from tiering.tradingagents import adoption, gateway, originals, stubs
 
 if TYPE_CHECKING:
@@ -29,9 +27,6 @@ if TYPE_CHECKING:
     from tiering.stores.mongo.server.connection import MongoServer
     from tiering.stores.opening import Stores
 
-BACKUP_WAIT_SECONDS = 600
-"""How long a backup waits for a running trim."""
-
 
 class TradingPlatform(Platform):
     """TradingAgents-CN, with its gateway."""
@@ -45,8 +40,7 @@ class TradingPlatform(Platform):
 
     @override
     def wait_for_adoption(self, stores: Stores, wait_seconds: float) -> None:
-        with stores.warm.hold_session_lock(Lock.ADOPT, "wait for", "`tiering adopt`", wait_seconds):
-            pass
+        originals.wait_for_adoption(stores, wait_seconds)
 
     @override
     def erasure_limits(self, stores: Stores, names: Collection[str]) -> list[str]:
@@ -58,16 +52,8 @@ class TradingPlatform(Platform):
     @contextmanager
     def lock_out_trims(self, server: MongoServer, ledger_url: SecretStr) -> Iterator[None]:
         if stubs.STATE_DATABASE in server.databases():
-            with closing(Postgres(ledger_url, "warm PostgreSQL")) as ledger, ExitStack() as held:
-                lock = ledger.hold_session_lock(Lock.ADOPT, "back up", server.name, BACKUP_WAIT_SECONDS)
-                try:
-                    is_held = held.enter_context(lock)
-                except LeaseHeld:
-                    cause = "`tiering adopt` or a trim is still running"
-                    raise CommitConflict("back up", server.name, cause, "Retry.") from None
+            with originals.lock_for_backup(ledger_url, server.name):
                 yield
-                if not is_held():
-                    raise CommitConflict("back up", server.name, "its lock against trims was lost", "Retry.")
             return
         yield
         # No lock was held, so a gateway that has appeared meanwhile may have trimmed documents.

@@ -90,7 +90,7 @@ OWN_CALLS = {
     "onboarding/uninstall.py": "it removes the marks",
     "ingest/cache_invalidation.py": "an application's writes invalidate their own keys",
     "tradingagents/seed/api.py": "samples are written as an application writes",
-    "tradingagents/hooks.py": "an erasure and a backup wait for an adoption",
+    "tradingagents/originals/lock.py": "an erasure and a backup wait for an adoption",
     "tradingagents/originals/store.py": "repeated for each batch that may be trimmed",
 }
 

@@ -1,0 +1,36 @@
+"""Take the lock of adoptions and trims on behalf of an erasure or a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+
+from pydantic import SecretStr
+
+from tiering.errors import CommitConflict, LeaseHeld
+from tiering.stores.advisory_locks import Lock
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import Postgres
+
+BACKUP_WAIT_SECONDS = 600
+"""How long a backup waits for a running trim."""
+
+
+def wait_for_adoption(stores: Stores, wait_seconds: float) -> None:
+    """Return when no adoption or trim is running. Raises LeaseHeld if the lock stays taken."""
+    with stores.warm.hold_session_lock(Lock.ADOPT, "wait for", "`tiering adopt`", wait_seconds):
+        pass
+
+
+@contextmanager
+def lock_for_backup(ledger_url: SecretStr, source: str) -> Iterator[None]:
+    """Hold the lock for a backup, which has no open stores. Raises CommitConflict if it stays taken or is lost."""
+    with closing(Postgres(ledger_url, "warm PostgreSQL")) as ledger, ExitStack() as held:
+        lock = ledger.hold_session_lock(Lock.ADOPT, "back up", source, BACKUP_WAIT_SECONDS)
+        try:
+            is_held = held.enter_context(lock)
+        except LeaseHeld:
+            raise CommitConflict("back up", source, "`tiering adopt` or a trim is still running", "Retry.") from None
+        yield
+        if not is_held():
+            raise CommitConflict("back up", source, "its lock against trims was lost", "Retry.")
