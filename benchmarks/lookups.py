@@ -65,7 +65,7 @@ class Layout:
 
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
-    """The targets of the counts are a half and a quarter of the times of 0.4.0 (docs/reference/performance.md)."""
+    """The targets of the counts are a half and a quarter of the times of 0.4.0."""
     large = Layout("large", "1mo", 24, ground.size(2000, 83_334), 5050)
     small = Layout("small", "1d", ground.size(60, 1000), 20, 2625)
     settings = ground.create("lookups")

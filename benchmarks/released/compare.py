@@ -91,6 +91,7 @@ def create_database(ground: BenchmarkContext, template: str | None = None) -> st
 
 def _filled(ground: BenchmarkContext, project: Path, symbols: int) -> str:
     run_job(ground, project, "fill_day", name := create_database(ground), symbols=symbols, seed=ground.seed)
+    ground.admin("VACUUM (ANALYZE)", name)  # or autovacuum's CPU time counts for whichever move runs next
     return name
 
 
