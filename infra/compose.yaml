@@ -30,7 +30,7 @@ x-redis: &redis
   logging: *logging
 
 x-app: &app
-  image: tiering:${TIERING_VERSION:-0.7.0}
+  image: tiering:${TIERING_VERSION:-0.8.0}
   profiles: [app]
   network_mode: host # reaches the stores at the same addresses as programs on the host
   read_only: true
