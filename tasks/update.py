@@ -20,9 +20,20 @@ if TYPE_CHECKING:
     from tiering.deletion.plan import Deleted
 
 
-def build_statement(dataset: str, assignments: Sequence[str], where: str, reason: str) -> UpdateStatement:
+def build_statement(
+    dataset: str,
+    assignments: Sequence[str],
+    where: str,
+    reason: str,
+    fire: Sequence[str] = (),
+    suppress: Sequence[str] = (),
+    skipped_rows: str | None = None,
+) -> UpdateStatement:
     """Parse a run's parameters. Raises BadArgument."""
-    return deletion.UpdateStatement(deletion.parse_assignments(dataset, assignments), where, reason)
+    expressions = deletion.parse_assignments(dataset, assignments)
+    triggers = deletion.TriggerChoice(tuple(fire), tuple(suppress))
+    choice = deletion.SkippedRows(skipped_rows) if skipped_rows else None
+    return deletion.UpdateStatement(expressions, where, reason, triggers, choice)
 
 
 @task(name="update rows", task_run_name="update {dataset}", **EFFECT)

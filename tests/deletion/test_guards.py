@@ -16,7 +16,8 @@ def test_a_condition_that_is_missing_or_mistyped_deletes_nothing(site):
     for options in ([], *(["--where", text] for text in mistyped)):
         assert site.tiering("delete", TABLE, *options).code == 2, options
     too_many = site.tiering("delete", TABLE, "--where", "person = person", "--max-rows", 1)
-    assert (too_many.code, too_many.err) == (1, "2 rows is more than --max-rows; nothing was deleted.\n")
+    assert too_many.code == 1
+    assert "selects more than the maximum of 1 row. HINT: Nothing was changed." in too_many.err
     assert site.tiering("run", "delete").code == 2
     assert site.delete(TABLE, "person = 'nobody' -- a comment")["number"] is None
     site.check(TABLE)

@@ -232,7 +232,7 @@ def test_a_statement_that_cannot_be_reproduced_is_refused_before_any_write(price
     for expressions, where, cause in REFUSED_STATEMENTS:
         with pytest.raises(errors.PermanentError, match=cause):
             update(prices, where, **expressions)
-    with pytest.raises(errors.RowsRefused, match="3 rows is more than the maximum of 2"):
+    with pytest.raises(errors.RowsRefused, match="selects more than the maximum of 2 rows"):
         update(prices, rows_max=2)
 
     assert count_updates(prices) == 0

@@ -11,7 +11,7 @@ import typer
 from tiering.cli import output
 from tiering.cli.common import At, Json, actor, confirm_deletion, is_interactive, parse_time_option
 from tiering.context import open_current_stores
-from tiering.deletion.plan import Deleted, span_of
+from tiering.deletion.plan import Deleted, SkippedRows, span_of
 from tiering.model.text import format_time, plural
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def delete(
         tiering delete market_bars --where "symbol = 'APPL'" --dry-run
         tiering delete market_bars --where "symbol = 'APPL'" --reason "typo"
     """
-    from tiering.deletion import api, build_condition
+    from tiering.deletion import TooManyRows, api, build_condition
     from tiering.lifecycle.integrity import warn_if_diverged
     from tiering.lifecycle.planning import require_dataset
 
@@ -57,14 +57,14 @@ def delete(
     now = parse_time_option(at)
     with open_current_stores() as stores:
         condition = build_condition(stores, require_dataset(stores, dataset), where, now)
-        with output.progress(f"search {dataset}"):
-            selection = api.select_rows(stores, condition.dataset, condition.find_keys)
+        try:
+            with output.progress(f"search {dataset}"):
+                selection = api.select_matching_rows(condition, None if dry_run else rows_max)
+        except TooManyRows as refusal:
+            # Scripts read a result here too. The search has stopped at the first row too many.
+            output.emit(_result_document(Deleted(dataset, (rows_max or 0) + 1, ()), dry_run=True), as_json)
+            output.exit_on_problems([refusal])
         result = selection.summary()
-        if rows_max is not None and result.row_count > rows_max and not dry_run:
-            output.emit(_result_document(result, dry_run=True), as_json, _units_table("would be deleted from", result))
-            output.exit_on_problems(
-                [f"{plural(result.row_count, 'row')} is more than --max-rows; nothing was deleted."]
-            )
         api.require_unprotected(stores, selection, now)
         if children := condition.dataset.family[1:]:
             output.note(f"Their rows in {', '.join(child.name for child in children)} go too, and are not counted.")
@@ -96,6 +96,17 @@ def update(
     rows_max: Annotated[
         int | None, typer.Option("--max-rows", min=0, help="Change nothing if more rows satisfy the condition.")
     ] = None,
+    fire: Annotated[
+        list[str] | None,
+        typer.Option("--fire", metavar="<name>", help="Set the time that this trigger sets, or `all`; repeatable."),
+    ] = None,
+    suppress: Annotated[
+        list[str] | None,
+        typer.Option("--suppress", metavar="<name>", help="Update without this trigger or rule, or `all`; repeatable."),
+    ] = None,
+    skipped_rows: Annotated[
+        SkippedRows | None, typer.Option("--skipped-rows", help="What to do with rows that an undo had to skip.")
+    ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation on a terminal.")] = False,
     at: At = None,
     as_json: Json = False,
@@ -110,11 +121,12 @@ def update(
         tiering update orders --set "total = 0" --where "id = 7" --dry-run
         tiering update market_bars --set "low = low / 2" --where "symbol = 'A'"
     """
-    from tiering.deletion import UpdateStatement, parse_assignments, select_update, update_rows
+    from tiering.deletion import TriggerChoice, UpdateStatement, parse_assignments, select_update, update_rows
     from tiering.lifecycle.integrity import warn_if_diverged
     from tiering.lifecycle.planning import require_dataset
 
-    statement = UpdateStatement(parse_assignments(dataset, assignments), where, reason)
+    triggers = TriggerChoice(tuple(fire or ()), tuple(suppress or ()))
+    statement = UpdateStatement(parse_assignments(dataset, assignments), where, reason, triggers, skipped_rows)
     now = parse_time_option(at)
     with open_current_stores() as stores:
         with output.progress(f"search {dataset}"):

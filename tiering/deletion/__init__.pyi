@@ -1,9 +1,12 @@
 from .condition import DeleteCondition as DeleteCondition
 from .condition import DocumentCondition as DocumentCondition
+from .condition import TooManyRows as TooManyRows
 from .condition import build_condition as build_condition
+from .plan import SkippedRows as SkippedRows
 from .repeat import repeat_delete as repeat_delete
 from .stores.mongo import raw_id as raw_id
 from .stores.postgres import row_hash as row_hash
+from .stores.update_triggers import TriggerChoice as TriggerChoice
 from .tenants.due_rows import read_tenant_due_test as read_tenant_due_test
 from .tenants.expire import expire_tenants as expire_tenants
 from .undo_selection import UndoSelection as UndoSelection

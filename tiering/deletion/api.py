@@ -16,6 +16,7 @@ from functools import cache, partial
 from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.children import delete_children, require_whole_family
+from tiering.deletion.condition import DeleteCondition
 from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
@@ -77,8 +78,9 @@ def require_deletable(dataset: Dataset) -> None:
         raise errors.BadArgument("delete from", dataset.name, "it is a dataset of files", "Delete them in the bucket.")
     if dataset.is_tiered and dataset.parent:
         cause = f"a child's rows are deleted with their row of {dataset.root.name}"
-        hint = f"To keep that, run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
-        hint += f" Rows that it withholds are dropped with `tiering withheld {dataset.name} --where … --drop`."
+        hint = f"To keep the parent row, run `tiering untier {dataset.root.name}`, delete the child rows with SQL, "
+        hint += f"and then run `tiering untier {dataset.root.name} --resume-tiering`."
+        hint += f" Rows that `untier` withholds are dropped with `tiering withheld {dataset.name} --where … --drop`."
         raise errors.BadArgument("delete from", dataset.name, cause, hint)
     if not dataset.is_tiered:
         where = deletion_effects_of(dataset).describe_direct_delete(dataset)
@@ -99,6 +101,13 @@ def select_rows(
     if dataset.children:
         require_whole_family(stores, dataset, keys)
     return selection
+
+
+def select_matching_rows(condition: DeleteCondition, rows_max: int | None = None) -> SelectedRows:
+    """Like `select_rows`, for a SQL condition. Raises TooManyRows as soon as it has found more than `rows_max`."""
+    selection = select_rows(condition.stores, condition.dataset, partial(condition.find_keys, rows_max=rows_max))
+    # A later round only keeps keys that were selected here, so rows that are inserted meanwhile must not stop it.
+    return replace(selection, find=condition.find_keys)
 
 
 def find_rows(stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)) -> SelectedRows:
@@ -129,7 +138,8 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime, 
     holds = read_holds(stores, selection.dataset)
     if held_units := sorted(unit for unit in selection.keys if holds.reason_for(unit)):
         cause = f"{_describe_units(held_units)} under legal hold: {holds.reason_for(held_units[0])}"
-        raise errors.HeldError(operation, name, cause, f"{remedy} lift the hold: `tiering hold lift`.")
+        lift = "find the hold with `tiering hold list`, and lift it with `tiering hold lift HOLD --reason REASON`."
+        raise errors.HeldError(operation, name, cause, f"{remedy} {lift}")
     load_platform().require_deletable_rows(stores, selection.dataset, selection.keys, now)
     cold = list_cold_records(selection.keys, selection.homes)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):

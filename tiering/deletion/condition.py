@@ -15,11 +15,13 @@ from typing import Any, ClassVar
 import pyarrow as pa
 from typing_extensions import override
 
+from tiering import errors
 from tiering.deletion.plan import SelectedKeys, Span, table_time
-from tiering.deletion.stores.postgres import row_hash
+from tiering.deletion.stores.postgres import count_hot_matches, row_hash
 from tiering.lifecycle.schema import read_layout
 from tiering.model import EXACT_COLUMN, Dataset, Kind
 from tiering.model.table_time import time_axis, time_literal
+from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.query import QueryOptions, quote_identifier
 from tiering.query.api import query
@@ -34,10 +36,22 @@ from tiering.stores.postgres.copy_text import encode_rows
 log = logging.getLogger(__name__)
 
 SAMPLE_CHARACTERS_MAX = 65_536
+_SUBQUERY = re.compile(r"(?<![a-z_])(select|table)(?![a-z_])", re.IGNORECASE)
 _MICROSECOND = timedelta(microseconds=1)
 _DATED_MICROS = range((EARLIEST - EPOCH) // _MICROSECOND, (LATEST - EPOCH) // _MICROSECOND)
 
 TextRow = dict[str, str | None]
+
+
+class TooManyRows(errors.RowsRefused):
+    """A condition selects more rows than the caller allows. The search has stopped, so their number is not known."""
+
+
+def too_many_rows_error(operation: str, dataset: Dataset, rows_max: int) -> TooManyRows:
+    """Return the refusal for `--max-rows`."""
+    cause = f"the condition selects more than the maximum of {plural(rows_max, 'row')}"
+    hint = "Nothing was changed. Check the condition, or raise the maximum. A dry run counts all selected rows."
+    return TooManyRows(operation, dataset.name, cause, hint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,12 +63,15 @@ class DeleteCondition(ABC):
     text: str
     now: datetime
 
+    operation: ClassVar[str] = "delete from"
+
     @abstractmethod
-    def find_keys(self, span: Span | None) -> SelectedKeys:
+    def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
         """Select the keys and times of the rows that satisfy the condition.
 
         Raises:
             BadQuery: the text is not one boolean expression, or would take a value for NULL.
+            TooManyRows: there are more than `rows_max`.
         """
 
     @abstractmethod
@@ -85,11 +102,25 @@ def build_condition(stores: Stores, dataset: Dataset, text: str, now: datetime) 
 class TableCondition(DeleteCondition):
     """Selects the rows that PostgreSQL's DELETE would."""
 
-    operation: ClassVar[str] = "delete from"
-
     @override
-    def find_keys(self, span: Span | None) -> SelectedKeys:
-        return self._read_keys(self._query(key_expressions(self.stores, self.dataset), span))
+    def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
+        return self._read_keys(self._query_at_most(key_expressions(self.stores, self.dataset), span, rows_max))
+
+    def _query_at_most(self, expressions: Sequence[str], span: Span | None, rows_max: int | None) -> list[pa.Table]:
+        """Like `_query`, but raise TooManyRows at the first row beyond `rows_max`."""
+        if rows_max is None:
+            return self._query(expressions, span)
+        # The engine copies all hot and warm rows before it evaluates the first. So the hot table is asked directly
+        # first, unless a subquery could mean another table there.
+        if not _SUBQUERY.search(self.text):
+            self._query(expressions, span, "AND false")  # this reads no row, and raises unless the text is valid
+            hot_count = count_hot_matches(self.stores.hot, self.dataset, self._from_clause(span), rows_max + 1)
+            if hot_count > rows_max:
+                raise too_many_rows_error(self.operation, self.dataset, rows_max)
+        chunks = self._query(expressions, span, f"LIMIT {rows_max + 1:d}", rows_max + 1)
+        if sum(chunk.num_rows for chunk in chunks) > rows_max:
+            raise too_many_rows_error(self.operation, self.dataset, rows_max)
+        return chunks
 
     def _read_keys(self, chunks: Sequence[pa.Table]) -> SelectedKeys:
         batches = [batch for chunk in chunks for batch in chunk.to_batches()]
@@ -111,15 +142,18 @@ class TableCondition(DeleteCondition):
         rows.sort(key=lambda row: _time_of_micros(row[0]) or LATEST)
         return [row[1:] for row in rows[:count]]
 
-    def _query(self, expressions: Sequence[str], span: Span | None, order: str = "") -> list[pa.Table]:
+    def _query(
+        self, expressions: Sequence[str], span: Span | None, ending: str = "", rows_enough: int | None = None
+    ) -> list[pa.Table]:
         """Select each row's time in microseconds, and some expressions."""
         micros = time_axis(self.dataset).micros_sql(self._time_column)
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
         checked_micros = f"CASE WHEN true THEN {micros} WHEN\n{self.text}\nTHEN NULL END"
         rows = f"{CHUNK_TABLE} AS {self._from_clause(span)}"
-        statement = f"SELECT {checked_micros}, {', '.join(expressions)} FROM {rows} {order}"
+        statement = f"SELECT {checked_micros}, {', '.join(expressions)} FROM {rows} {ending}"
+        options = QueryOptions(self.now, log.warning)
         try:
-            return query_by_chunks(self.stores, self.dataset, statement, QueryOptions(self.now, log.warning))
+            return query_by_chunks(self.stores, self.dataset, statement, options, rows_enough)
         except BadQuery as exc:
             cause = exc.cause.replace("argument of CASE/WHEN", "a condition")
             raise BadQuery(self.operation, self.dataset.name, cause, self._hint) from exc
@@ -167,17 +201,20 @@ class DocumentCondition(DeleteCondition):
     """Selects the documents that `tiering query` shows."""
 
     @override
-    def find_keys(self, span: Span | None) -> SelectedKeys:
+    def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
         self._require_no_collation()
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
         condition_type = f"typeof(CASE WHEN true THEN\n{self.text}\nEND)"
         expressions = [condition_type, f"epoch_us({self._time_column})", "_id", EXACT_COLUMN]
         select_list = ", ".join(f'{expression} AS "delete {number}"' for number, expression in enumerate(expressions))
-        table = self._query(f"SELECT {select_list} FROM {self._from_clause(span)}")
+        limit = "" if rows_max is None else f" LIMIT {rows_max + 1:d}"
+        table = self._query(f"SELECT {select_list} FROM {self._from_clause(span)}{limit}")
         if table.num_rows and (kind := table.column(0)[0].as_py()) != "BOOLEAN":
             hint = "Write a comparison, such as symbol = 'AAPL'."
             raise BadQuery("delete from", self.dataset.name, f"the condition is of type {kind}, not BOOLEAN", hint)
         self._require_exact(table.column(3))
+        if rows_max is not None and table.num_rows > rows_max:
+            raise too_many_rows_error(self.operation, self.dataset, rows_max)
         return (
             (id_key(parse_id(id_text)), _time_of_micros(at))
             for batch in table.to_batches(10_000)

@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from enum import StrEnum
 
 from tiering.lifecycle.plan import UnitGrid
 from tiering.model import Dataset, Tier, Unit
@@ -21,6 +22,13 @@ Span = tuple[datetime, datetime]
 
 KeyFinder = Callable[[Span | None], SelectedKeys]
 """Selects the rows to delete as they are now: all of them, or at least those within a time range."""
+
+
+class SkippedRows(StrEnum):
+    """What an update does with the rows that the undo of an earlier update had to skip."""
+
+    LEAVE = "leave"
+    CHANGE = "change"
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,10 @@ ProgressBar = Callable[[str, int], AbstractContextManager[Callable[[int, str], N
 
 @dataclass(frozen=True, slots=True)
 class UndoSelection:
-    """The conditions that a move must meet. A dataset includes its children, and None stands for all datasets."""
+    """The conditions that a move must meet. A dataset includes its children, and None stands for all datasets.
+
+    `suppress` names the triggers and rules that do not run when an update is undone.
+    """
 
     dataset: str | None
     unit: Unit | None
@@ -30,6 +33,7 @@ class UndoSelection:
     since: datetime | None
     delete_number: int | None
     update_number: int | None = None
+    suppress: tuple[str, ...] = ()
 
     @property
     def is_listing(self) -> bool:
@@ -68,7 +72,7 @@ def undo_selected(
     for dataset in reversed(select_datasets(stores.policies, selection.dataset)):
         moves = [move for move in selected_moves if move.unit.startswith(f"{dataset.name}/")]
         while moves:
-            outcomes = _undo_round(stores, dataset, moves, now, actor, reason, progress_bar)
+            outcomes = _undo_round(stores, dataset, moves, now, actor, reason, progress_bar, selection.suppress)
             results += outcomes
             moves = _select_earlier_moves(stores, dataset, selection, outcomes, now) if selection.since else []
         if selection.only_expiries:
@@ -97,7 +101,7 @@ def _select_earlier_moves(
     stores: Stores, dataset: Dataset, selection: UndoSelection, outcomes: Sequence[UndoableMove], now: datetime
 ) -> list[UndoableMove]:
     """Select the next round. Only a unit's last move can be undone, so each undo uncovers the one before it."""
-    undone_begins = {move.begin for move in outcomes if not move.refusal}
+    undone_begins = {move.begin for move in outcomes if not (move.refusal or move.skipped_keys)}
     moves = _latest_per_unit(filter(selection.includes, _list_undoable(stores, dataset, now)))
     return [move for move in moves if move.begin in undone_begins]
 
@@ -110,6 +114,7 @@ def _undo_round(
     actor: str,
     reason: str,
     progress_bar: ProgressBar,
+    suppress: Sequence[str],
 ) -> list[UndoableMove]:
     moves = [entry for entry in entries if entry.delete is None and entry.update is None]
     deletes = [entry for entry in entries if entry.delete is not None]
@@ -121,7 +126,7 @@ def _undo_round(
             outcomes += undo_deletes(stores, dataset, deletes, now, actor, reason, lambda unit: advance(1, unit))
         for number in sorted({entry.update for entry in entries if entry.update}, reverse=True):
             units = [entry for entry in entries if entry.update == number]
-            outcomes += undo_update(stores, dataset, units, now, actor, reason, lambda unit: advance(1, unit))
+            outcomes += undo_update(stores, dataset, units, now, actor, reason, lambda unit: advance(1, unit), suppress)
     return outcomes
 
 

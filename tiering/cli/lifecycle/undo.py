@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Annotated
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from tiering.lifecycle import UndoableMove
 
 NAMED_MAX = 3
+KEYS_SHOWN_MAX = 100
 
 
 def undo(
@@ -31,6 +32,10 @@ def undo(
     update: Annotated[
         int | None, typer.Option("--update", metavar="<number>", help="Restore the values that this update changed.")
     ] = None,
+    suppress: Annotated[
+        list[str] | None,
+        typer.Option("--suppress", metavar="<name>", help="Undo an update without this trigger, or `all`; repeatable."),
+    ] = None,
     reason: Annotated[str, typer.Option("--reason", help="The reason, recorded in the audit trail.")] = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be undone.")] = False,
     at: At = None,
@@ -40,7 +45,7 @@ def undo(
 
     Returns a unit to the copy that its last move superseded, and gives merged or deleted rows back to the hot tier. No
     row is lost. Without a unit, --expired, --since, --delete or --update, it lists what can be undone, and until when.
-    Exits with 1 if a unit is not undone. See docs/runbooks/undo.md.
+    Exits with 1 if a unit is not undone, or if rows keep the values of an update. See docs/runbooks/undo.md.
 
     Examples:
         tiering undo
@@ -57,7 +62,8 @@ def undo(
         raise typer.BadParameter("needs the name of a dataset", param_hint="--expired, --since")
     with open_current_stores() as stores:
         unit = parse_unit(stores, subject) if subject and is_unit else None
-        selection = UndoSelection(unit.dataset if unit else subject, unit, expired, since_at, delete, update)
+        dataset = unit.dataset if unit else subject
+        selection = UndoSelection(dataset, unit, expired, since_at, delete, update, tuple(suppress or ()))
         is_applied = not selection.is_listing and not dry_run
         if is_applied:
             units, cancelled = undo_selected(stores, selection, now, actor(), reason, output.progress)
@@ -71,13 +77,37 @@ def undo(
         document,
         as_json,
         _moves_table(title, [move for move in units if not (is_applied and move.refusal)], is_applied),
+        *_skipped_tables(units),
     )
     if cancelled:
         output.note(f"Cancelled {plural(cancelled, 'expiry', 'expiries')} that had not finished.")
     if not selection.is_listing:
         for text in _group_messages(units, lambda move: move.warning):
             output.note(f"WARNING: {text}")
-        output.exit_on_problems([f"Not undone: {text}" for text in _group_messages(units, lambda move: move.refusal)])
+        problems = [f"Not undone: {text}" for text in _group_messages(units, lambda move: move.refusal)]
+        output.exit_on_problems([*problems, *_describe_skipped_rows(units)])
+
+
+def _skipped_tables(units: Sequence[UndoableMove]) -> list[output.Table]:
+    rows = []
+    for move in units:
+        for key in move.skipped_keys:
+            rows.append((move.unit, ", ".join(f"{name} = {value}" for name, value in key.items())))
+    if len(rows) > KEYS_SHOWN_MAX:
+        rows[KEYS_SHOWN_MAX:] = [(plural(len(rows) - KEYS_SHOWN_MAX, "more row"), "--json lists them all")]
+    return [output.Table("skipped rows", ["unit", "key"], rows)] if rows else []
+
+
+def _describe_skipped_rows(units: Sequence[UndoableMove]) -> list[str]:
+    counts = Counter[int | None]()
+    for move in units:
+        counts[move.update] += len(move.skipped_keys)
+    return [
+        f"Not undone: update {number} was not undone in {plural(count, 'row')} that changed or disappeared after it. "
+        "The result lists their keys. See docs/runbooks/update.md#rows-that-an-undo-skips."
+        for number, count in counts.items()
+        if count
+    ]
 
 
 def _moves_table(title: str, units: Sequence[UndoableMove], is_applied: bool) -> output.Table:

@@ -16,7 +16,16 @@ from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.text import plural
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
+from tiering.stores.postgres.connection import (
+    Postgres,
+    column_list,
+    execute,
+    execute_format,
+    fetch,
+    fetch_value,
+    identifier,
+    owner_settings,
+)
 from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
 from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
@@ -32,6 +41,19 @@ def row_hash(columns: Iterable[str], alias: str) -> str:
     """Return SQL for the 64 characters that stand for the key of an append-only table's row."""
     values = ", ".join(f"{partitions.quote_name(alias)}.{partitions.quote_name(name)}" for name in sorted(columns))
     return f"encode(sha256(textsend(ROW({values})::text)), 'hex')"
+
+
+def count_hot_matches(database: Postgres, dataset: Dataset, selection: str, count_max: int) -> int:
+    """Count the hot table's rows for a valid `alias WHERE condition`, up to a maximum, in a transaction of its own.
+
+    Returns 0 if the condition fails on a row, or the table is gone: the search of all tiers explains such an error.
+    """
+    rows = f"SELECT FROM {partitions.regclass(dataset.hot_table)} AS {selection} LIMIT {count_max:d}"
+    try:
+        with database.transaction("search", dataset.name, read_only=True) as connection, owner_settings(connection):
+            return int(fetch_value(connection, f"SELECT count(*) FROM ({rows}) selected"))
+    except errors.PermanentError:
+        return 0
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -11,12 +11,19 @@ import psycopg2
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.deletion.stores.update_clock import casts_clock_word, has_clock_literal
+from tiering.deletion.stores.update_triggers import (
+    TriggerChoice,
+    choose_stamped_columns,
+    describe_plain_update,
+    list_triggers,
+    require_suppressible,
+)
 from tiering.model import Column, Dataset
 from tiering.query.plan import BadQuery
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, owner_settings
 from tiering.stores.postgres.hypertables.compressed_writes import has_compressed_chunks
-from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.matching import mentions_name
 from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
@@ -25,19 +32,8 @@ from tiering.stores.postgres.rows.constraints import outgoing_keys
 NEW_ROW = "new row"
 """The alias of a row with its new values, in `RowChange.violation_sql`."""
 
-# Bit 16 of tgtype is UPDATE. PostgreSQL 14 calls an inherited trigger internal.
 _OBSTACLES = f"""{TREE}, changed AS (SELECT attrelid, attnum FROM pg_attribute
                                      WHERE attrelid IN (TABLE tree) AND attname = ANY(%(names)s::name[]))
-    SELECT format('the trigger %%I would not fire for moved rows', tgname)
-    FROM pg_trigger t JOIN pg_proc p ON p.oid = tgfoid LEFT JOIN pg_constraint k ON k.oid = tgconstraint
-    WHERE tgrelid IN (TABLE tree) AND tgtype & 16 <> 0 AND tgenabled IN ('O', 'A') AND coalesce(contype, 't') = 't'
-      AND (NOT tgisinternal OR tgparentid <> 0) AND NOT starts_with(tgname, %(prefix)s)
-      AND proname <> 'refuse_sealed_write' AND pronamespace::regnamespace::text !~ '^_timescaledb'
-      AND (tgattr = '' OR EXISTS (SELECT FROM changed WHERE attrelid = tgrelid AND attnum = ANY(tgattr)))
-    UNION ALL
-    SELECT format('the rule %%I would not apply to moved rows', rulename)
-    FROM pg_rewrite WHERE ev_class = to_regclass(%(table)s) AND ev_type = '2' AND ev_enabled IN ('O', 'A')
-    UNION ALL
     SELECT format('the index %%s cannot compare the new values with moved rows', indexrelid::regclass)
     FROM pg_index JOIN changed ON attrelid = indrelid
     WHERE (indisunique OR indisexclusion) AND (attnum = ANY(indkey[0:indnkeyatts - 1])
@@ -71,7 +67,8 @@ _UNSTABLE_FUNCTIONS = r"""
     JOIN pg_proc p ON p.oid = found[1]::oid JOIN pg_language l ON l.oid = prolang
     WHERE provolatile = 'v' OR provolatile = 's' AND (
         pronamespace <> 'pg_catalog'::regnamespace AND lanname <> 'c' OR (proname, pronargs) = ('age', 1)
-        OR proname ~ '^(now|(transaction|statement)_timestamp|txid_.*|pg_.*|.*_to_xml.*)$')"""
+        OR proname ~ '^(now|(transaction|statement)_timestamp|txid_.*|pg_.*|.*_to_xml.*)$'
+        OR proname ~ '^(date|time|timetz|timestamp|timestamptz)_in$')"""
 _UNREADABLE_RELATIONS = """
     SELECT c.relname FROM pg_depend JOIN pg_rewrite r ON (r.tableoid, r.oid) = (classid, objid)
     JOIN pg_class c ON (c.tableoid, c.oid) = (refclassid, refobjid)
@@ -90,6 +87,7 @@ class RowChange:
         columns: those of both.
         violations: cause → the condition on NEW_ROW under which the table would refuse it.
         limited_types: column name → its type, or that of its domain, if that limits its length.
+        trigger_names: the triggers and rules that must not run for the hot rows.
     """
 
     expressions: Mapping[str, str]
@@ -98,6 +96,7 @@ class RowChange:
     columns: tuple[Column, ...]
     violations: Mapping[str, str]
     limited_types: Mapping[str, str]
+    trigger_names: tuple[str, ...] = ()
 
     @property
     def violation_sql(self) -> str:
@@ -109,9 +108,16 @@ class RowChange:
 
 
 def plan_change(
-    connection: Connection, dataset: Dataset, live: Sequence[Column], expressions: Mapping[str, str], condition: str
+    connection: Connection,
+    dataset: Dataset,
+    live: Sequence[Column],
+    expressions: Mapping[str, str],
+    condition: str,
+    choice: TriggerChoice | None,
 ) -> RowChange:
-    """Add the table's generated columns and constraints to an UPDATE.
+    """Add the table's generated columns and constraints to an UPDATE, and the columns of the triggers that fire.
+
+    Without a `choice`, the triggers are not inspected. That is for a change that reaches no hot row.
 
     Raises:
         BadArgument: a column does not exist, or must not change.
@@ -123,15 +129,24 @@ def plan_change(
     for name in sorted(expressions.keys() - set(settable_names)):
         hint = f"It has: {', '.join(settable_names)}."
         raise errors.BadArgument("update", dataset.name, f"it has no column {name} that can be set", hint)
-    generated = {}
-    for name, text in partitions.column_defaults(connection, table).items():
-        if name in computed_names and any(mentions_name(text, source) for source in expressions):
-            generated[name] = text
+    defaults = partitions.column_defaults(connection, table)
+    computed = {name: text for name, text in defaults.items() if name in computed_names}
+    generated = _find_generated(computed, expressions)
+    triggers = []
+    if choice is not None:
+        triggers = list_triggers(connection, table, [*expressions, *generated])
+        if stamped_columns := choose_stamped_columns(dataset, triggers, choice):
+            # One value for all units, as in the one transaction of a plain UPDATE.
+            now_sql = f"'{fetch_value(connection, 'SELECT now()').isoformat()}'::timestamptz"
+            expressions = {**expressions, **dict.fromkeys(stamped_columns, now_sql)}
+            generated = _find_generated(computed, expressions)
+            triggers = list_triggers(connection, table, [*expressions, *generated])
+        require_suppressible(dataset, triggers)
     columns = tuple(column for column in live if column.name in expressions or column.name in generated)
     names = [column.name for column in columns]
     _reject_identifying_columns(dataset, names)
 
-    arguments = {"table": regclass(table), "names": names, "prefix": TRIGGER_PREFIX}
+    arguments = {"table": regclass(table), "names": names}
     causes = [cause for (cause,) in fetch(connection, _OBSTACLES, arguments)]
     if has_compressed_chunks(connection, table):
         causes.append("rows in compressed chunks cannot be locked")
@@ -139,13 +154,23 @@ def plan_change(
         raise unsupported_error(dataset, causes[0])
     violations = _list_violations(connection, dataset, columns)
     limited_types = dict(fetch(connection, _LIMITED_TYPES, (regclass(table),)))
-    return RowChange(expressions, condition, generated, columns, violations, limited_types)
+    trigger_names = tuple(sorted({trigger.name for trigger in triggers}))
+    return RowChange(expressions, condition, generated, columns, violations, limited_types, trigger_names)
+
+
+def _find_generated(computed: Mapping[str, str], set_names: Collection[str]) -> dict[str, str]:
+    generated = {}
+    for name, text in computed.items():
+        if any(mentions_name(text, source) for source in set_names):
+            generated[name] = text
+    return generated
 
 
 def unsupported_error(dataset: Dataset, cause: str) -> errors.Unsupported:
     """Return the refusal of an update that only the table itself can do."""
-    hint = f"Run `tiering untier {dataset.root.name}` for the rows' time range, and UPDATE them with SQL."
-    return errors.Unsupported("update", dataset.name, cause, hint)
+    return errors.Unsupported(
+        "update", dataset.name, cause, f"To update this table anyway, {describe_plain_update(dataset)}"
+    )
 
 
 def _reject_identifying_columns(dataset: Dataset, names: Sequence[str]) -> None:
@@ -156,7 +181,8 @@ def _reject_identifying_columns(dataset: Dataset, names: Sequence[str]) -> None:
     roles[dataset.time_column] = "the time, which decides a row's unit"
     for name in names:
         if name in roles:
-            hint = "Write the rows again with the new value, and remove the old ones with `tiering delete`."
+            # Inserting new rows and deleting the old ones is no way out: a new row replaces an old one with its key.
+            hint = f"To change {name}, {describe_plain_update(dataset)}"
             raise errors.BadArgument("update", dataset.name, f"{name} is {roles[name]}", hint)
 
 
@@ -191,7 +217,9 @@ def require_repeatable(connection: Connection, dataset: Dataset, change: RowChan
     with map_statement_errors(dataset), owner_settings(connection):
         where = " AND ".join(tests)
         execute(connection, f"CREATE TEMP VIEW update_statement AS SELECT FROM update_empty {alias} WHERE {where}")
-        execute(connection, f"EXPLAIN UPDATE update_empty {alias} SET {assignments_sql(change.expressions)}")
+        update = f"UPDATE update_empty {alias} SET {assignments_sql(change.expressions)} WHERE (\n{change.condition}\n)"
+        execute(connection, f"EXPLAIN {update}")
+        reads_clock = has_clock_literal(connection, update)
     describe = """SELECT ev_action::text, pg_get_viewdef(ev_class) FROM pg_rewrite
                   WHERE ev_class = 'pg_temp.update_statement'::regclass"""
     [(tree, definition)] = fetch(connection, describe)
@@ -200,12 +228,8 @@ def require_repeatable(connection: Connection, dataset: Dataset, change: RowChan
     function = fetch_value(connection, _UNSTABLE_FUNCTIONS, (tree,))
     execute(connection, "DROP VIEW pg_temp.update_statement")
 
-    # The parser turns 'today' into a constant if it is a time, and leaves it alone if it is a text.
-    clock_literals = re.compile(r"'\s*(?:now|today|tomorrow|yesterday)\b", re.IGNORECASE)
-    has_clock_literal = len(clock_literals.findall(where)) > len(clock_literals.findall(definition))
-    has_clock_literal |= bool(re.search(rf"(?i){clock_literals.pattern}[^']*'::[\w ]+\)+::(date|time)", definition))
     has_clock_keyword = re.search(r"\b(CURRENT_(DATE|TIME)|LOCALTIME)", re.sub("'[^']*'", "", definition))
-    if function or has_clock_literal or has_clock_keyword:
+    if function or reads_clock or has_clock_keyword or casts_clock_word(connection, tree):
         cause = f"{f'{function}()' if function else 'the current time'} may have another value in each unit"
         raise BadQuery("update", dataset.name, cause, "Write a constant, or use an IMMUTABLE function.")
     if relation:

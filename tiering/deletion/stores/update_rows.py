@@ -2,7 +2,8 @@
 
 The rows of every tier pass through the temporary table ROWS, where PostgreSQL computes their new values, and from there
 to the unit's trash table. That has each changed row as it is afterwards, its old values, and the move whose commit
-changes it; 0 if it changes in the same transaction. So the trash says exactly which rows are done.
+changes it; 0 if it changes in the same transaction. So the trash says exactly which rows are done. If an undo
+has to skip some rows of a unit, the others get the move -1, so that only the skipped rows still count as changed.
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.deletion.stores.update_checks import NEW_ROW, RowChange, assignments_sql, map_statement_errors
+from tiering.deletion.stores.update_triggers import suppress_triggers
 from tiering.model import Column, Fingerprint
 from tiering.stores.postgres import late_guard, partitions
-from tiering.stores.postgres.connection import column_list, execute, fetch_value, identifier, owner_settings
+from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_value, identifier, owner_settings
 from tiering.stores.postgres.copy import stream_table
 from tiering.stores.postgres.fingerprint import fingerprint
+from tiering.stores.postgres.late_rows import without_triggers
 from tiering.stores.postgres.partitions import quote_name, regclass
 
 MOVE_COLUMN = '"tiering move"'
@@ -75,11 +78,21 @@ class UpdateTrash(UnitRows):
             partitions.block_writes(self.connection, sealed)  # an interrupted seal by rows has not done so yet
             self._run("ALTER TABLE {table} DISABLE TRIGGER sealed_rows", table=sealed)
             is_visible = sql.SQL("NOT {}").format(self._key_in_condition(self.hot_table))
-            count += self._update_table(change, sealed, is_visible, [column.name for column in change.columns])
+            with without_triggers(self.connection, sealed):
+                count += self._update_table(change, sealed, is_visible, [column.name for column in change.columns])
             self._run("ALTER TABLE {table} ENABLE TRIGGER sealed_rows", table=sealed)
             late_guard.record_merged_rows(self.connection, ROWS, self.unit, self.dataset)
             self._run("TRUNCATE {rows}")
-        return count + self._update_table(change, self.hot_table, sql.SQL("true"), list(change.expressions))
+        if change.trigger_names and not self._has_selected_hot_rows():
+            return count  # this spares the table's writers a lock
+        # The table is locked before its rows. Otherwise a writer who waits for one of them would deadlock with us.
+        names = [column.name for column in change.columns]
+        with suppress_triggers(self.connection, self.dataset, self.unit, names, change.trigger_names):
+            return count + self._update_table(change, self.hot_table, sql.SQL("true"), list(change.expressions))
+
+    def _has_selected_hot_rows(self) -> bool:
+        template = "SELECT EXISTS (SELECT FROM {hot} r WHERE {within} AND {chosen})"
+        return bool(fetch_value(self.connection, self._format(template, chosen=self.selected_condition())))
 
     def _update_table(self, change: RowChange, table: str, is_visible: sql.Composable, names: Sequence[str]) -> int:
         """The lock gives the newest version of a row that is being written, as it does to any UPDATE."""
@@ -203,6 +216,25 @@ class UpdateTrash(UnitRows):
         aliases = [sql.SQL("{} AS {}").format(*map(sql.Identifier, pair)) for pair in zip(names, self.key, strict=True)]
         ids = sql.Literal(list(self.committed_ids))
         return self.read_keys(self._format(template, names=sql.SQL(", ").join(aliases), trash=self.trash, ids=ids))
+
+    def mark_restored(self, keys: Iterable[bytes], names: Sequence[str]) -> None:
+        """Record that these rows have their old values again. `names` are the key's columns in the trash."""
+        self.load_keys(self.hot_table, keys)
+        update = f"UPDATE {{trash}} o SET {MOVE_COLUMN} = -1 FROM {{keys}} r WHERE ({{old}}) = ({{new}})"
+        self._run(update, trash=self.trash, old=column_list(names, "o"), new=column_list(self.key, "r"))
+
+    def describe_recorded_keys(self, names: Sequence[str]) -> list[dict[str, str]]:
+        """Return the keys of the rows that count as changed, as text by column. `names` are as for `mark_restored`."""
+        texts = ", ".join(f"{quote_name(name)}::text" for name in names)
+        template = f"SELECT {{texts}} FROM {{trash}} r WHERE {MOVE_COLUMN} = ANY({{ids}}) ORDER BY {{names}}"
+        ids = sql.Literal(list(self.committed_ids))
+        select = self._format(template, texts=sql.SQL(texts), trash=self.trash, ids=ids, names=column_list(names, "r"))
+        return [dict(zip(self.key, row, strict=True)) for row in fetch(self.connection, select)]
+
+    def restored_sql(self, live: Sequence[Column], sources: Mapping[str, str], names: Sequence[str]) -> str:
+        """Return the condition that a recorded row has its old values in some columns. Arguments as `replay_sql`."""
+        compared = [column for column in live if column.name in names]
+        return self.replay_sql(compared, sources, (), is_backwards=False)[1]
 
     def replay_sql(
         self, live: Sequence[Column], sources: Mapping[str, str], names: Sequence[str], *, is_backwards: bool

@@ -1,8 +1,9 @@
 """Update the rows of a table that a condition selects, unit by unit.
 
 An update is open in the ledger from before its first write until after its last, and only one of a dataset is. The same
-statement and reason continue it, and are refused once it has finished. The ledger has only their hash, because they may
-name a person. See docs/decisions/0083-update.md.
+statement and reason continue it, and are refused once it has finished. The ledger has only a hash of the statement,
+because it may name a person. The audit trail has the reason as it was given, as for every other command. See
+docs/decisions/0083-update.md.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cache, partial
 from itertools import chain
@@ -20,9 +21,11 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.deletion import api as deletion
-from tiering.deletion.plan import Deleted, span_of
+from tiering.deletion.condition import TooManyRows, too_many_rows_error
+from tiering.deletion.plan import Deleted, SkippedRows, span_of
 from tiering.deletion.request import DeleteRequest
 from tiering.deletion.stores.update_checks import RowChange, plan_change, require_repeatable, unsupported_error
+from tiering.deletion.stores.update_triggers import TriggerChoice
 from tiering.deletion.tables import TableDeletion
 from tiering.deletion.updates.effects import open_update_trash, update_unit
 from tiering.deletion.updates.search import UpdateSearch
@@ -56,11 +59,19 @@ from tiering.stores.postgres.conversion import PREVIEW_ROWS, ConvertedValue
 
 @dataclass(frozen=True, slots=True)
 class UpdateStatement:
-    """What follows SET, by column name, and what follows WHERE. With another `reason`, it is another update."""
+    """What follows SET, by column name, and what follows WHERE. With another `reason`, it is another update.
+
+    The other attributes are the owner's choices, and do not make it another update.
+
+    Attributes:
+        skipped_rows: what to do with rows that the undo of an earlier update had to skip; None refuses them.
+    """
 
     expressions: Mapping[str, str]
     condition: str
     reason: str = ""
+    triggers: TriggerChoice = field(default_factory=TriggerChoice)
+    skipped_rows: SkippedRows | None = None
 
     def digest(self, number: int) -> str:
         """Hash the statement, salted with an update's number."""
@@ -103,27 +114,35 @@ def select_update(
 
     Raises:
         BadArgument, BadQuery, Unsupported: the statement is not valid, or cannot be applied to moved rows.
-        RowsRefused: a new row would violate a constraint, or there are more than `rows_max`.
-        AlreadyExists: this update has finished, or another one is open.
+        RowsRefused: a new row would violate a constraint, or there are more than `rows_max`, at which the search stops.
+        AlreadyExists: this update has finished, another one is open, or an undo has skipped a selected row.
         HeldError, ObjectLocked: a selected row is protected.
     """
     change = _require_valid_change(stores, dataset, statement)
-    number = _require_not_applied(stores, dataset, statement)
+    number = _require_not_applied(stores, dataset, statement, change)
     search = UpdateSearch(stores, dataset, statement.condition, now, change, tries_values=number is None)
-    rows = deletion.find_rows(stores, dataset, search.find_keys)
-    if number:
-        rows = replace(rows, keys=_without_done_rows(stores, rows, number))
-    row_count = rows.summary().row_count
-    if rows_max is not None and row_count > rows_max:
-        cause = f"{plural(row_count, 'row')} is more than the maximum of {rows_max:,}"
-        raise errors.RowsRefused("update", dataset.name, cause, "Nothing was changed. Check the condition.")
+    standing_moves = list_standing_moves(stores, dataset)
+    done_moves = [move for move in standing_moves if move.details.delete_number == number]
+    set_ids = {column.field_id for column in change.columns if column.name in statement.expressions}
+    skipping_moves = [m for m in standing_moves if m.details.skipped_count and set_ids & {*m.details.updated_field_ids}]
+    # The search also finds the rows that are left out below, and those do not count.
+    spare_count = sum(move.details.selected_count for move in done_moves)
+    spare_count += sum(move.details.skipped_count for move in skipping_moves)
+    search_max = None if rows_max is None else rows_max + spare_count
+    try:
+        rows = deletion.find_rows(stores, dataset, partial(search.find_keys, rows_max=search_max))
+    except TooManyRows:
+        raise too_many_rows_error("update", dataset, rows_max or 0) from None
+    rows = _apply_skipped_choice(stores, _without_changed_rows(stores, rows, done_moves), skipping_moves, statement)
+    if rows_max is not None and rows.summary().row_count > rows_max:
+        raise too_many_rows_error("update", dataset, rows_max)
     deletion.require_unprotected(stores, rows, now, "update")
     return SelectedUpdate(statement, search, rows, number)
 
 
 def _require_valid_change(stores: Stores, dataset: Dataset, statement: UpdateStatement) -> RowChange:
     if dataset.form is not Form.TABLE or not dataset.is_tiered:
-        hint = "Write a document again to change it, and UPDATE a table that does not move with SQL."
+        hint = "To change a document, write all of it again. In a table that does not move, use an SQL UPDATE."
         raise errors.BadArgument("update", dataset.name, "it is not a tiered table", hint)
     if not (statement.expressions and statement.condition.strip()):
         hint = "Give both. To update every row, write the condition `true`."
@@ -134,19 +153,22 @@ def _require_valid_change(stores: Stores, dataset: Dataset, statement: UpdateSta
         raise unsupported_error(dataset, f"its rows move only together with those of {dataset.root.name}")
     columns = read_layout(stores, dataset).require_compatible()
     with stores.hot.transaction("update", dataset.name) as connection:
-        change = plan_change(connection, dataset, columns, statement.expressions, statement.condition)
+        change = plan_change(
+            connection, dataset, columns, statement.expressions, statement.condition, statement.triggers
+        )
         require_repeatable(connection, dataset, change, list_tiered_tables(stores))
         for name, _, _ in inventory.list_publications(connection, inventory.list_tree(connection, dataset.hot_table)):
             raise unsupported_error(dataset, f"subscribers of the publication {name} would not see moved rows change")
     return change
 
 
-def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStatement) -> int | None:
+def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStatement, change: RowChange) -> int | None:
     """Raise if rows could be changed twice. Return the number of the open update if this statement continues it."""
-    digests = {move.details.delete_number: move.details.update_digest for move in list_standing_moves(stores, dataset)}
+    moves = list_standing_moves(stores, dataset)
+    digests = {move.details.delete_number: move.details.update_digest for move in moves}
     update = read_change_state(stores, dataset).open_update
     if update and update.number in digests:
-        cause = _find_obstacle(stores, dataset, statement, update)
+        cause = _find_obstacle(stores, dataset, statement, change, update)
         if cause is None:
             return update.number
         # One that can be neither continued nor undone, because its trash is gone, must not block all others.
@@ -155,6 +177,12 @@ def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStat
             if update.digest not in ("", statement.digest(update.number)):
                 hint += " Or finish it first, with the --set, --where and --reason that it had."
             raise errors.AlreadyExists("update", dataset.name, cause, hint)
+    # If only the rows that an undo has skipped are left of an update, its trash tells them from the others.
+    trashed_units = {(move.details.delete_number, move.unit.begin) for _, move in list_update_trash(stores, dataset)}
+    digests = {}
+    for move in moves:
+        if not (move.details.skipped_count and (move.details.delete_number, move.unit.begin) in trashed_units):
+            digests[move.details.delete_number] = move.details.update_digest
     for number, digest in digests.items():
         if digest == statement.digest(number):
             raise _describe_repetition(stores, dataset, number)
@@ -163,7 +191,8 @@ def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStat
 
 def _describe_repetition(stores: Stores, dataset: Dataset, number: int) -> errors.AlreadyExists:
     moves = stores.ledger.moves(dataset.name, list(State))
-    is_partly_undone = any(move.details.delete_number == number and move.details.is_given_back for move in moves)
+    own_details = [move.details for move in moves if move.details.delete_number == number]
+    is_partly_undone = any(details.is_given_back or details.skipped_count for details in own_details)
     # An undo closes an interrupted update even if every unit refuses it, so only the audit trail knows its end.
     with stores.warm.transaction("update", dataset.name, read_only=True) as connection:
         has_finished = any(details["update"] == number for _, details in list_audit_details(connection, "update-done"))
@@ -174,12 +203,16 @@ def _describe_repetition(stores: Stores, dataset: Dataset, number: int) -> error
     return errors.AlreadyExists("update", dataset.name, f"update {number} is applied only in part", hint)
 
 
-def _find_obstacle(stores: Stores, dataset: Dataset, statement: UpdateStatement, update: OpenUpdate) -> str | None:
+def _find_obstacle(
+    stores: Stores, dataset: Dataset, statement: UpdateStatement, change: RowChange, update: OpenUpdate
+) -> str | None:
     """Say why a statement cannot continue the open update; None if it can."""
     if update.digest != statement.digest(update.number):
         return f"update {update.number} has not finished"
     if update.columns != _describe_columns(read_layout(stores, dataset)):
         return f"its columns have changed since update {update.number} was interrupted"
+    if update.field_ids != {column.field_id for column in change.columns}:
+        return f"update {update.number} was begun with another choice of --fire and --suppress"
     with stores.warm.transaction("update", dataset.name, read_only=True) as connection:
         begun = unreported_audit_rows(connection, dataset.name, "update-begin")
     # After a restore, the trash and the copies may be from different times, and then do not say which rows are done.
@@ -205,16 +238,44 @@ def _describe_columns(layout: ColumnLayout) -> tuple[str, ...]:
     return tuple(f"{column.field_id} {column.name} {column.pg_type}" for column in layout.live)
 
 
-def _without_done_rows(stores: Stores, selection: deletion.SelectedRows, number: int) -> dict[Unit, set[bytes]]:
-    """Every unit's trash counts, because an edit of `unit` or of a row's time may have put a row into another."""
+def _without_changed_rows(
+    stores: Stores, selection: deletion.SelectedRows, moves: Sequence[MoveRecord]
+) -> deletion.SelectedRows:
+    """Leave out the rows that the trash of these moves records as changed.
+
+    Every unit's trash counts, because an edit of `unit` or of a row's time may have put a row into another.
+    """
+    if not moves:
+        return selection
     dataset = selection.dataset
     columns = read_layout(stores, dataset).live
-    moves = [move for move in list_standing_moves(stores, dataset) if move.details.delete_number == number]
-    units = {move.unit.begin: move.unit for move in moves}.values()
+    units = {(move.details.delete_number, move.unit.begin): move.unit for move in moves}
     with stores.hot.transaction("update", dataset.name) as connection:
-        trashes = [open_update_trash(stores, connection, dataset, unit, number, columns) for unit in units]
+        trashes = []
+        for (number, _), unit in units.items():
+            trashes.append(open_update_trash(stores, connection, dataset, unit, number, columns))
         pending_keys = trashes[0].read_pending_keys(chain(*selection.keys.values()), trashes)
-    return {unit: keys & pending_keys for unit, keys in selection.keys.items() if keys & pending_keys}
+    keys_by_unit = {unit: keys & pending_keys for unit, keys in selection.keys.items() if keys & pending_keys}
+    return replace(selection, keys=keys_by_unit)
+
+
+def _apply_skipped_choice(
+    stores: Stores, selection: deletion.SelectedRows, moves: Sequence[MoveRecord], statement: UpdateStatement
+) -> deletion.SelectedRows:
+    """Keep an update from changing, unasked, the rows that still have the change of an undone one. `moves` are its."""
+    if statement.skipped_rows is SkippedRows.CHANGE:
+        return selection
+    other_rows = _without_changed_rows(stores, selection, moves)
+    skipped_count = selection.summary().row_count - other_rows.summary().row_count
+    if skipped_count and statement.skipped_rows is None:
+        numbers = " or ".join(map(str, sorted({move.details.delete_number for move in moves})))
+        cause = f"the undo of update {numbers} had to skip {plural(skipped_count, 'selected row')}"
+        hint = (
+            "Such rows may still have the values of that update, and would be changed twice. Add `--skipped-rows "
+            "leave` to update only the other rows. See docs/runbooks/update.md#rows-that-an-undo-skips."
+        )
+        raise errors.AlreadyExists("update", selection.dataset.name, cause, hint)
+    return other_rows
 
 
 def update_rows(
@@ -235,7 +296,7 @@ def update_rows(
     counts = Counter[Unit]()
     with begin_operation(stores, Operation.UPDATE, actor, [dataset]):
         # The selection was made without the lock, perhaps before a long wait for a confirmation.
-        number = _require_not_applied(stores, dataset, statement)
+        number = _require_not_applied(stores, dataset, statement, selected.search.change)
         deletion.require_unprotected(stores, selection, now, "update")
         require_all_readable(stores, deletion.list_cold_records(selection.keys, selection.homes), now)
         if not (selection.keys or number):
@@ -244,7 +305,10 @@ def update_rows(
         change = _require_valid_change(stores, dataset, statement)
         digest = statement.digest(request.number)
         set_ids = tuple(column.field_id for column in change.columns if column.name in change.expressions)
-        request = replace(request, details=MoveDetails(updated_field_ids=set_ids, update_digest=digest))
+        move_details = MoveDetails(updated_field_ids=set_ids, update_digest=digest)
+        if change.trigger_names:
+            move_details |= MoveDetails(suppressed_triggers=change.trigger_names)
+        request = replace(request, details=move_details)
         changed_ids = frozenset(column.field_id for column in change.columns)
         update = OpenUpdate(request.number, digest, changed_ids, _describe_columns(request.read_layout(dataset)))
 

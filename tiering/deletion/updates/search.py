@@ -35,11 +35,11 @@ class UpdateSearch(TableCondition):
         return f'PostgreSQL evaluates --set and --where. Try them in `tiering query --engine postgres "{statement}"`.'
 
     @override
-    def find_keys(self, span: Span | None) -> SelectedKeys:
+    def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
         """Also raises RowsRefused if a new row would violate a constraint, and Unsupported if one has no usable key."""
         expressions = key_expressions(self.stores, self.dataset)
         trials = self._build_trials() if self.tries_values else {}
-        chunks = self._query([*expressions, *trials], span)
+        chunks = self._query_at_most([*expressions, *trials], span, rows_max)
         for chunk in chunks:
             for results, causes in zip(chunk.columns[1 + len(expressions) :], trials.values(), strict=True):
                 if (position := pc.min(results).as_py()) is not None:

@@ -1,11 +1,13 @@
 """Undo an update, or repeat it on an older copy of a unit. Either is an update whose values come from the trash.
 
 A row changes only if it is exactly as the trash has it. So no later write is lost, the unit may have moved in any way,
-and both can be killed and repeated.
+and both can be killed and repeated. A row that an undo skips keeps the update's change. Its unit then does not count as
+undone, so that a later update notices the row (`_apply_skipped_choice` in api.py).
 """
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -14,9 +16,11 @@ from functools import partial
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.deletion.condition import build_condition
 from tiering.deletion.request import DeleteRequest
 from tiering.deletion.stores.update_checks import plan_change
 from tiering.deletion.stores.update_rows import UpdateTrash
+from tiering.deletion.stores.update_triggers import ALL_TRIGGERS, TriggerChoice, list_triggers
 from tiering.deletion.updates.api import list_standing_moves, list_update_trash, prepare_request, set_open_update
 from tiering.deletion.updates.effects import open_update_trash, update_unit
 from tiering.lifecycle import Operation, UndoableMove, begin_operation, read_holds
@@ -51,9 +55,10 @@ def list_updates(stores: Stores, dataset: Dataset, begin: datetime | None = None
         refusal = "it has expired since; undo the expiry first" if has_expired else ""
         warning = f"the trash no longer has the other units of update {number}" if number in swept_numbers else ""
         until = None if holds.reason_for(move.unit) else add_span(item.trashed_at, stores.policies.undo_window)
+        row_count = move.details.skipped_count or move.details.selected_count
         entry = UndoableMove(
             move.unit.name, item.begin, move.move_id, move.transition, item.trashed_at, tier, tier,
-            move.details.selected_count, until, refusal=refusal, warning=warning, update=number,
+            row_count, until, refusal=refusal, warning=warning, update=number,
         )  # fmt: skip
         entries.append(entry)
     return [entry for entry in entries if begin in (None, entry.begin)]
@@ -67,8 +72,11 @@ def undo_update(
     actor: str,
     reason: str,
     progress: Callable[[str], None] = lambda _: None,
+    suppress: Sequence[str] = (),
 ) -> list[UndoableMove]:
     """Undo the listed units of one update, and return them with their row counts. One that fails gets a `refusal`.
+
+    The triggers that the update has suppressed do not run, and neither do those that `suppress` names.
 
     Raises:
         AlreadyExists: another update has not finished, or has changed the same rows since.
@@ -83,24 +91,44 @@ def undo_update(
             hint = f"Finish it, or run `tiering undo --update {other.number}` first."
             raise errors.AlreadyExists("undo", f"update {number}", f"update {other.number} has not finished", hint)
         request = prepare_request(stores, dataset, None, now, actor, reason)
+        _require_trigger_choice(request, moves[0], suppress)
         _require_no_later_update(request, moves)
         # Any generated column may follow the ones that are set.
         field_ids = frozenset(column.field_id for column in request.read_layout(dataset).live)
         set_open_update(stores, dataset, OpenUpdate(number, "", field_ids), lambda _: None)
         for entry, move in zip(entries, moves, strict=True):
-            results.append(entry if entry.refusal else _undo_unit(request, entry, move))
+            results.append(entry if entry.refusal else _undo_unit(request, entry, move, suppress))
             progress(entry.unit)
         set_open_update(stores, dataset, None, partial(_record_undo, request, results, moves))
     return results
 
 
+def _require_trigger_choice(request: DeleteRequest, move: MoveRecord, suppress: Sequence[str]) -> None:
+    """Refuse the whole undo, before it closes an interrupted update, if a trigger has been added or enabled since."""
+    dataset = request.dataset
+    chosen_names = {*move.details.suppressed_triggers, *suppress}
+    columns = request.read_layout(dataset).live
+    names = [column.name for column in columns if column.field_id in move.details.updated_field_ids]
+    with request.stores.hot.transaction("undo", dataset.name) as connection:
+        triggers = list_triggers(connection, dataset.hot_table, names)
+    for trigger in triggers:
+        if chosen_names.isdisjoint({trigger.name, ALL_TRIGGERS}):
+            number = move.details.delete_number
+            cause = f"the {trigger.kind} {trigger.name} cannot run for rows that have moved"
+            command = f"tiering undo --update {number} --suppress {shlex.quote(trigger.name)}"
+            hint = f"Run `{command}` to restore the old values without it. Repeat --suppress for other triggers."
+            raise errors.Unsupported("undo", f"update {number}", cause, hint)
+
+
 def _require_no_later_update(request: DeleteRequest, moves: Sequence[MoveRecord]) -> None:
     """An undo would skip the rows that a later update has changed, and could not be repeated after that one's undo."""
     number = moves[0].details.delete_number
-    own_moves = {move.unit.begin: move for move in moves}
+    # Only the skipped rows are left of a unit that has been undone before, and a later update may have corrected them.
+    own_moves = {move.unit.begin: move for move in moves if not move.details.skipped_count}
     for item, later in reversed(list_update_trash(request.stores, request.dataset)):
         later_number = later.details.delete_number
-        if later_number <= number or item.begin not in own_moves:
+        # An update whose undo has skipped rows cannot be undone any further, so waiting for that would never end.
+        if later_number <= number or item.begin not in own_moves or later.details.skipped_count:
             continue
         if _read_changed_keys(request, later) & _read_changed_keys(request, own_moves[item.begin]):
             cause = f"update {later_number} has changed the same rows since"
@@ -130,33 +158,74 @@ def _open_recorded_rows(
     return rows, map_trashed_columns(context, hot, rows.trash, field_ids) if has_table else {}
 
 
-def _undo_unit(request: DeleteRequest, entry: UndoableMove, move: MoveRecord) -> UndoableMove:
+def _undo_unit(request: DeleteRequest, entry: UndoableMove, move: MoveRecord, suppress: Sequence[str]) -> UndoableMove:
+    choice = TriggerChoice(suppress=(*move.details.suppressed_triggers, *suppress))
     try:
-        count, recorded_count = _replay(request, move, is_backwards=True)
+        count, recorded_count = _replay(request, move, choice, is_backwards=True)
+        skipped_keys = _record_skipped_rows(request, move) if count < recorded_count else []
     except errors.TieringError as exc:
         return replace(entry, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "))
-    warning = "rows that are no longer as the update left them stay as they are" if count < recorded_count else ""
-    return replace(entry, row_count=count, warning="; ".join(filter(None, (entry.warning, warning))))
+    warning = "rows that are no longer as the update left them stay as they are" if skipped_keys else ""
+    warnings = "; ".join(filter(None, (entry.warning, warning)))
+    return replace(entry, row_count=count, warning=warnings, skipped_keys=tuple(skipped_keys))
+
+
+def _record_skipped_rows(request: DeleteRequest, move: MoveRecord) -> list[dict[str, str]]:
+    """Leave only the rows that lack their old values marked as changed in a unit's trash, and return their keys.
+
+    This compares values, because an undo that was killed may have restored some of the rows. A row that was deleted
+    counts as skipped: it may only have another time, or return from the trash of a delete.
+    """
+    stores = request.stores
+    dataset = request.dataset
+    columns = request.move_context(move).columns()
+    names = [column.name for column in columns if column.field_id in move.details.updated_field_ids]
+    with stores.hot.transaction("undo", move.unit.name) as hot:
+        rows, sources = _open_recorded_rows(request, move, hot)
+        if not sources:
+            raise _lost_trash_error(move)
+        condition = build_condition(stores, dataset, rows.restored_sql(columns, sources, names), request.now)
+        # The application may already have written a row that this undo has restored.
+        own_rows = open_update_trash(stores, hot, dataset, move.unit, request.number, columns)
+        has_own_rows = partitions.relation_exists(hot, own_rows.trash)
+        restored_keys = own_rows.read_recorded_keys(dataset.key) if has_own_rows else set()
+    restored_keys.update(key for key, _ in condition.find_keys((move.unit.begin, move.unit.end)))
+    key_names = [sources[name] for name in dataset.key]
+    with stores.hot.transaction("undo", move.unit.name) as hot:
+        rows = replace(rows, connection=hot)
+        rows.mark_restored(restored_keys, key_names)
+        return rows.describe_recorded_keys(key_names)
+
+
+def _lost_trash_error(move: MoveRecord) -> errors.NotFound:
+    return errors.NotFound("update", move.unit.name, "the trash no longer has its values", "Only a backup does.")
 
 
 def _record_undo(
     request: DeleteRequest, results: Sequence[UndoableMove], moves: Sequence[MoveRecord], connection: Connection
 ) -> None:
     for result, move in zip(results, moves, strict=True):
-        if not result.refusal:
+        if result.refusal:
+            continue
+        details = {"update": result.update, "rows": result.row_count, "reason": request.reason}
+        if result.skipped_keys:
+            takeover.mark_rows_skipped(connection, move, len(result.skipped_keys))
+            details["skipped"] = len(result.skipped_keys)
+        else:
             takeover.mark_rows_restored(connection, move, result.row_count)
-            details = {"update": result.update, "rows": result.row_count, "reason": request.reason}
-            append_audit(connection, request.actor, "undo", move.unit.dataset, move.unit.begin, details)
+        append_audit(connection, request.actor, "undo", move.unit.dataset, move.unit.begin, details)
 
 
 def repeat_update(stores: Stores, dataset: Dataset, move: MoveRecord, now: datetime, actor: str) -> bool:
     """Apply an update again to a unit that has returned to an older copy. Return whether every row was found."""
     request = prepare_request(stores, dataset, None, now, actor, f"repeats update {move.details.delete_number}")
-    count, recorded_count = _replay(request, move, is_backwards=False)
+    count, recorded_count = _replay(request, move, None, is_backwards=False)
     return count >= recorded_count
 
 
-def _replay(request: DeleteRequest, move: MoveRecord, *, is_backwards: bool) -> tuple[int, int]:
+def _replay(
+    request: DeleteRequest, move: MoveRecord, choice: TriggerChoice | None, *, is_backwards: bool
+) -> tuple[int, int]:
     """Return how many rows were changed, and how many the trash has. Forwards, only those of this move count."""
     stores = request.stores
     dataset = request.dataset
@@ -168,13 +237,13 @@ def _replay(request: DeleteRequest, move: MoveRecord, *, is_backwards: bool) -> 
         if not sources:
             if sources is not None and len(rows.committed_ids) == 1:  # it was killed before it changed a row
                 return 0, 0
-            raise errors.NotFound("update", move.unit.name, "the trash no longer has its values", "Only a backup does.")
+            raise _lost_trash_error(move)
         if len(names) < len(details.updated_field_ids):
             raise errors.NotFound("update", move.unit.name, "a column that it set was dropped or converted since")
         if not is_backwards:
             rows = replace(rows, committed_ids=[move.move_id])
         statement = rows.replay_sql(context.columns(), sources, names, is_backwards=is_backwards)
-        change = plan_change(hot, dataset, context.columns(), *statement)
+        change = plan_change(hot, dataset, context.columns(), *statement, choice)
         keys = rows.read_recorded_keys([sources[name] for name in dataset.key])
     request = replace(request, details=MoveDetails(updated_field_ids=details.updated_field_ids))
     # A hot row that has the old values again was written since, so it is not changed forwards.

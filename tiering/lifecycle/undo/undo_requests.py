@@ -43,6 +43,7 @@ class UndoableMove:
         warning: what the policy will do at its next run.
         delete: the number of the delete that the move is part of.
         update: likewise for an update.
+        skipped_keys: the rows that the undo of an update has left as they are, each as text by key column.
     """
 
     unit: str
@@ -59,6 +60,7 @@ class UndoableMove:
     warning: str = ""
     delete: int | None = None
     update: int | None = None
+    skipped_keys: tuple[dict[str, str], ...] = ()
 
 
 def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:

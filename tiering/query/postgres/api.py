@@ -46,10 +46,13 @@ def query(stores: Stores, statement: str, options: QueryOptions) -> pa.Table:
     return retry_after_moves("SQL", attempt)
 
 
-def query_by_chunks(stores: Stores, dataset: Dataset, statement: str, options: QueryOptions) -> list[pa.Table]:
+def query_by_chunks(
+    stores: Stores, dataset: Dataset, statement: str, options: QueryOptions, rows_enough: int | None = None
+) -> list[pa.Table]:
     """Run a SELECT on each chunk of a dataset's rows, which it calls CHUNK_TABLE, so that their size has no limit.
 
-    Other names mean what they do in `query`. The results have PostgreSQL's text of each value.
+    Other names mean what they do in `query`. The results have PostgreSQL's text of each value. No further chunk is read
+    once the results have `rows_enough` rows.
     """
 
     def attempt() -> list[pa.Table]:
@@ -58,10 +61,14 @@ def query_by_chunks(stores: Stores, dataset: Dataset, statement: str, options: Q
                 return []  # the planner has found that no row can match
             load_tables(list(sources.values()), options.temp_mb_max)
             results = []
+            row_count = 0
             for chunk in source.read_chunks():
                 with session.savepoint():
                     source.insert(chunk)
                     results.append(session.run(bound.columns))
+                row_count += results[-1].num_rows
+                if rows_enough is not None and row_count >= rows_enough:
+                    break
                 source.need.table.truncate()
             return results
 

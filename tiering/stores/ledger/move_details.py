@@ -167,6 +167,10 @@ class MoveDetails(BaseModel):
     """The columns that it sets."""
     update_digest: str = ""
     """Identifies its statement. Empty if the move undoes or repeats another update."""
+    suppressed_triggers: tuple[str, ...] = ()
+    """The triggers and rules that did not run for its hot rows, and do not run for its undo either."""
+    skipped_count: int = 0
+    """The unit's rows that an undo had to skip. They keep the change, so the move does not count as undone."""
 
     # Untier
     mark_number: int = 0

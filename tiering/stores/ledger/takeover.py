@@ -25,6 +25,7 @@ _OPEN = [str(state) for state in OPEN_STATES]
 _LASTING_DETAILS = [
     *("partition", "partition_definition", "partition_objects"),
     *("delete", "selected", "tier", "time_format", "time_zone", "updated_field_ids", "update_digest"),
+    "suppressed_triggers",
 ]
 """The details that a restarted move cannot record again: those of a sealed partition, and of a delete's trash."""
 
@@ -185,6 +186,14 @@ def mark_rows_restored(connection: Connection, move: MoveRecord, row_count: int)
                        RETURNING move_id)
                    UPDATE tiering.trash SET keep_until = NULL
                    WHERE reclaimed_at IS NULL AND move_id IN (TABLE restored)"""
+    execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.details.delete_number))
+
+
+def mark_rows_skipped(connection: Connection, move: MoveRecord, skipped_count: int) -> None:
+    """Record that the undo of an update has restored a unit's rows, except for this many."""
+    details = json.dumps(MoveDetails(skipped_count=skipped_count).to_json())
+    statement = """UPDATE tiering.move SET details = details || %s::jsonb
+                   WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)"""
     execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.details.delete_number))
 
 
