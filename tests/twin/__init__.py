@@ -5,6 +5,7 @@ tables.py and table_reads.py apply a history to a table, documents.py and docume
 migrations.py changes the values of a table, and follows the remedies that the product names.
 updates.py has `tiering update`, with kills, concurrent moves, undos, an erasure and restores.
 subjects.py has the ID types of an erasure, and tenants.py the retention by tenant.
+local_times.py has histories in databases with their own time zone, date style and collation.
 columns.py and fields.py have the values, and how each reader represents them. The runner is that of tests/history.
 
 Tables also get migrations that change values: a replaced column, `USING`, a cast, swapped enum labels, three kinds of
@@ -23,5 +24,6 @@ a conflict is open, a read may differ only with a warning.
 An existing table also loses a row that it refers to, under `CASCADE`, `SET NULL` or `NO ACTION`. Every history ends
 with `tiering untier`, after which the application's table or collection must equal its twin. The `pg_dump` of an
 existing table must equal that of one which was never tiered (schemas.py). Such a table is also dropped and created
-again. Except in the form `views`, a table's databases have four unusual settings.
+again. Except in the form `views`, a table's databases have four unusual settings. The twin keeps the defaults, so
+these installations evaluate SQL in UTC.
 """

@@ -100,7 +100,7 @@ class TwinEnvironment(SharedServerEnvironment):
         """Install a dataset with this entry in the policy file, and open the client."""
         entry = {"class": "market_data", "unit": "1d"} | entry
         (self.directory / "policies.yaml").write_text(f"{POLICY}  {name}: {json.dumps(entry)}\n")
-        self.site.ok("install", "--at", at)
+        self.site.ok("install", "--at", at, "--sql-settings", "utc")
         self._open_client()
 
     def _open_client(self):

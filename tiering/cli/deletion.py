@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import redirect_stdout
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -51,12 +52,14 @@ def delete(
     from tiering.deletion import TooManyRows, api, build_condition
     from tiering.lifecycle.integrity import warn_if_diverged
     from tiering.lifecycle.planning import require_dataset
+    from tiering.stores.ledger.sql_settings import read_sql_settings
 
     if not where.strip():
         raise typer.BadParameter("the condition is empty; to delete every row, write `true`", param_hint="--where")
     now = parse_time_option(at)
     with open_current_stores() as stores:
-        condition = build_condition(stores, require_dataset(stores, dataset), where, now)
+        target = require_dataset(stores, dataset)
+        condition = build_condition(stores, target, where, now, read_sql_settings(stores.hot, stores.warm))
         try:
             with output.progress(f"search {dataset}"):
                 selection = api.select_matching_rows(condition, None if dry_run else rows_max)
@@ -159,7 +162,9 @@ def _show_update_preview(selected: SelectedUpdate, as_json: bool) -> None:
         [output.Table("the first values", ["key", "column", "old", "new"], values, keep_empty=True)] if values else []
     )
     document = _result_document(result, dry_run=True) | {"values": [value._asdict() for value in values]}
-    output.emit(document, as_json, _units_table("would be updated in", result), *tables)
+    times = selected.search.settings.used
+    output.emit(document | asdict(times), as_json, _units_table("would be updated in", result), *tables)
+    output.note(f"The SQL was evaluated with {times}.")
 
 
 def discard(
@@ -223,7 +228,9 @@ def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: 
     examples = condition.sample_rows(EXAMPLES, span_of(first_keys)) if first_keys else []
     tables = [output.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
     document = _result_document(result, dry_run=True) | {"examples": examples}
-    output.emit(document, as_json, _units_table("would be deleted from", result), *tables)
+    times = condition.settings.used
+    output.emit(document | asdict(times), as_json, _units_table("would be deleted from", result), *tables)
+    output.note(f"The SQL was evaluated with {times}.")
 
 
 def _preview_and_confirm(condition: DeleteCondition, selection: SelectedRows) -> None:

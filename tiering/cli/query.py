@@ -54,8 +54,10 @@ def query(
     Each dataset is a table of the same name that contains every hot, warm and cold row exactly once. A query can only
     read tables: it has no access to files, other hosts or settings, and cannot change anything.
 
-    Times are in UTC. Values that do not fit a typed column (NaN in a numeric, infinity, year 294276) are NULL and cause
-    a warning; select the `_exact` column to get them as text.
+    The statement is evaluated in your database's time zone. The times in the result are printed in UTC.
+
+    Values that do not fit a typed column (NaN in a numeric, infinity, year 294276) are NULL and cause a warning;
+    select the `_exact` column to get them as text.
 
     With `--engine postgres`, the hot database runs the statement instead, in a read-only transaction with the
     privileges of the configured role, and no value is replaced by NULL.
@@ -88,6 +90,7 @@ def _run_query(
 ) -> tuple[pa.Table | ResultSpool, list[str]]:
     """Return a statement's result and its warnings. Only DuckDB uses the spool."""
     from tiering.query import api
+    from tiering.stores.ledger.sql_settings import read_sql_settings
 
     warnings: list[str] = []
     with output.progress("reading") as advance:
@@ -96,11 +99,13 @@ def _run_query(
             advance(count, place)
 
         now = parse_time_option(None)
+        settings = read_sql_settings(stores.hot, stores.warm)
         if engine is QueryEngine.POSTGRES:
             from tiering.query import QueryOptions
             from tiering.query.postgres import api as postgres
 
-            result = postgres.query(stores, text, QueryOptions(now, warnings.append, progress, memory, temp_mb_max))
+            options = QueryOptions(now, warnings.append, progress, memory, temp_mb_max, settings)
+            result = postgres.query(stores, text, options)
         else:
             table = api.query(
                 stores,
@@ -112,6 +117,7 @@ def _run_query(
                 warn=warnings.append,
                 is_ad_hoc=True,
                 spool=spool,
+                settings=settings,
             )
             result = spool or table
     return result, list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings

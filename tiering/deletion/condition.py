@@ -7,9 +7,10 @@ import logging
 import re
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, ClassVar
 
 import pyarrow as pa
@@ -22,16 +23,18 @@ from tiering.lifecycle.schema import read_layout
 from tiering.model import EXACT_COLUMN, Dataset, Kind
 from tiering.model.table_time import time_axis, time_literal
 from tiering.model.text import plural
+from tiering.model.time_settings import TIERING_SQL, TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.query import QueryOptions, quote_identifier
 from tiering.query.api import query
-from tiering.query.plan import BadQuery
+from tiering.query.plan import BadQuery, InexactTimes
 from tiering.query.postgres.api import CHUNK_TABLE, list_tiered_tables, query_by_chunks
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
 from tiering.stores.mongo.versions import read_collation
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy_text import encode_rows
+from tiering.stores.postgres.time_settings import FIXED_TEXT
 
 log = logging.getLogger(__name__)
 
@@ -56,12 +59,18 @@ def too_many_rows_error(operation: str, dataset: Dataset, rows_max: int) -> TooM
 
 @dataclass(frozen=True, slots=True)
 class DeleteCondition(ABC):
-    """The text of a WHERE clause on a dataset. A read of deep archive requests its restore at `now`."""
+    """The text of a WHERE clause on a dataset. A read of deep archive requests its restore at `now`.
+
+    A condition that a user has written needs that user's `settings`.
+    """
 
     stores: Stores
     dataset: Dataset
     text: str
     now: datetime
+    settings: SqlSettings = field(default=TIERING_SQL, kw_only=True)
+    _warn: Callable[[str], None] = field(default_factory=lambda: cache(log.warning), init=False, compare=False)
+    """Each warning is logged once, although the condition is evaluated several times."""
 
     operation: ClassVar[str] = "delete from"
 
@@ -83,8 +92,11 @@ class DeleteCondition(ABC):
         return quote_identifier(self.dataset.time_column)
 
     def _from_clause(self, span: Span | None) -> str:
-        bounds = f" AND {span_condition(self.dataset, span)}" if span else ""
+        bounds = f" AND {self._span_condition(span)}" if span else ""
         return f"{quote_identifier(self.dataset.name)} WHERE (\n{self.text}\n){bounds}"
+
+    def _span_condition(self, span: Span) -> str:
+        return span_condition(self.dataset, span)
 
 
 def span_condition(dataset: Dataset, span: Span) -> str:
@@ -93,10 +105,12 @@ def span_condition(dataset: Dataset, span: Span) -> str:
     return f"{time} >= {time_literal(dataset, span[0])} AND {time} < {time_literal(dataset, span[1])}"
 
 
-def build_condition(stores: Stores, dataset: Dataset, text: str, now: datetime) -> DeleteCondition:
+def build_condition(
+    stores: Stores, dataset: Dataset, text: str, now: datetime, settings: SqlSettings = TIERING_SQL
+) -> DeleteCondition:
     """Return the condition for a dataset's kind."""
     condition_class = TableCondition if dataset in list_tiered_tables(stores) else DocumentCondition
-    return condition_class(stores, dataset, text, now)
+    return condition_class(stores, dataset, text, now, settings=settings)
 
 
 class TableCondition(DeleteCondition):
@@ -104,7 +118,24 @@ class TableCondition(DeleteCondition):
 
     @override
     def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
-        return self._read_keys(self._query_at_most(key_expressions(self.stores, self.dataset), span, rows_max))
+        return self._read_keys(self._query_at_most(self._key_expressions(), span, rows_max))
+
+    def _key_expressions(self) -> list[str]:
+        return key_expressions(self.stores, self.dataset, self.settings.used)
+
+    @override
+    def _span_condition(self, span: Span) -> str:
+        axis = time_axis(self.dataset)
+        if self.settings.used.is_utc or not axis.is_native:
+            return span_condition(self.dataset, span)
+        # A `timestamptz` would be compared with a date or a timestamp in the user's zone. Untyped text is not shifted.
+        time = f"{quote_identifier(self.dataset.name)}.{self._time_column}"
+        return f"{time} >= '{axis.bound(span[0])}' AND {time} < '{axis.bound(span[1])}'"
+
+    @property
+    def _user_expressions(self) -> list[str]:
+        """What the user has written besides the condition."""
+        return []
 
     def _query_at_most(self, expressions: Sequence[str], span: Span | None, rows_max: int | None) -> list[pa.Table]:
         """Like `_query`, but raise TooManyRows at the first row beyond `rows_max`."""
@@ -114,7 +145,8 @@ class TableCondition(DeleteCondition):
         # first, unless a subquery could mean another table there.
         if not _SUBQUERY.search(self.text):
             self._query(expressions, span, "AND false")  # this reads no row, and raises unless the text is valid
-            hot_count = count_hot_matches(self.stores.hot, self.dataset, self._from_clause(span), rows_max + 1)
+            selection = self._from_clause(span)
+            hot_count = count_hot_matches(self.stores.hot, self.dataset, selection, rows_max + 1, self.settings.used)
             if hot_count > rows_max:
                 raise too_many_rows_error(self.operation, self.dataset, rows_max)
         chunks = self._query(expressions, span, f"LIMIT {rows_max + 1:d}", rows_max + 1)
@@ -151,7 +183,8 @@ class TableCondition(DeleteCondition):
         checked_micros = f"CASE WHEN true THEN {micros} WHEN\n{self.text}\nTHEN NULL END"
         rows = f"{CHUNK_TABLE} AS {self._from_clause(span)}"
         statement = f"SELECT {checked_micros}, {', '.join(expressions)} FROM {rows} {ending}"
-        options = QueryOptions(self.now, log.warning)
+        user_select = f"SELECT {', '.join(self._user_expressions)} FROM {CHUNK_TABLE} AS {self._from_clause(None)}"
+        options = QueryOptions(self.now, self._warn, settings=self.settings, user_select=user_select)
         try:
             return query_by_chunks(self.stores, self.dataset, statement, options, rows_enough)
         except BadQuery as exc:
@@ -166,12 +199,13 @@ class TableCondition(DeleteCondition):
         )
 
 
-def key_expressions(stores: Stores, dataset: Dataset) -> list[str]:
-    """Return SQL for the values that identify a table's row. Its alias is the dataset's name."""
+def key_expressions(stores: Stores, dataset: Dataset, times: TimeSettings = TIERING_TIMES) -> list[str]:
+    """Return SQL for the values that identify a row, in a query with `times`. Its alias is the dataset's name."""
     layout = read_layout(stores, dataset)  # in any case, or a missing table would be blamed on the condition
     values = [f"{quote_identifier(dataset.name)}.{quote_identifier(name)}" for name in dataset.key]
     if dataset.append_only:
-        values.append(row_hash([column.name for column in layout.live], dataset.name))
+        as_text = "{}::text" if times.prints_like_tiering else f"{FIXED_TEXT}({{}})"
+        values.append(row_hash([column.name for column in layout.live], dataset.name, as_text))
     return values
 
 
@@ -245,12 +279,21 @@ class DocumentCondition(DeleteCondition):
     @override
     def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
         rows = f"SELECT * FROM {self._from_clause(span)} ORDER BY {self._time_column} LIMIT {count:d}"
-        texts = self._query(f"SELECT CAST(COLUMNS(*) AS VARCHAR) FROM ({rows}) ORDER BY {self._time_column}")
-        return list(texts.to_pylist())
+        statement = f"SELECT CAST(COLUMNS(*) AS VARCHAR) FROM ({rows}) ORDER BY {self._time_column}"
+        # The search has already given the condition's warnings. Those of our own casts would only mislead.
+        return list(
+            query(self.stores, statement, now=self.now, warn=lambda _: None, settings=self.settings).to_pylist()
+        )
 
     def _query(self, statement: str) -> pa.Table:
         try:
-            return query(self.stores, statement, now=self.now)
+            return query(
+                self.stores, statement, now=self.now, warn=self._warn, settings=self.settings, needs_exact_times=True
+            )
+        except InexactTimes as exc:
+            raise BadQuery(
+                "delete from", self.dataset.name, "the condition could select the wrong documents", exc.hint
+            ) from exc
         except BadQuery as exc:
             cause = exc.cause.partition("LINE ")[0].strip()  # it quotes our statement
             hint = f'Write what follows WHERE in `tiering query "SELECT * FROM {self.dataset.name} WHERE …"`.'

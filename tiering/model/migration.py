@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
 
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
+
 TRUNCATED = "was truncated"
 REPLACED = "was replaced by another table"
 """The causes of a change of ROWS."""
@@ -107,6 +109,7 @@ class Conversion:
         number: a move id. Copies that earlier moves have trashed are not converted.
         expressions: field id → the owner's SQL.
         retyped: the field id of a column's new type → that of its old one.
+        times: the settings under which it began. They apply to all its units, even if the database's change meanwhile.
     """
 
     number: int = 0
@@ -114,6 +117,7 @@ class Conversion:
     retyped: dict[int, int] = field(default_factory=dict)
     discards_rows: bool = False
     is_finished: bool = True
+    times: TimeSettings = TIERING_TIMES
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,12 +128,14 @@ class OpenUpdate:
         digest: identifies its statement; empty for an undo.
         field_ids: the columns that it changes, which meanwhile show no migration.
         columns: the table's column names and types when it began, which its trash has too.
+        times: the settings under which it began, as for a conversion.
     """
 
     number: int
     digest: str
     field_ids: frozenset[int]
     columns: tuple[str, ...] = ()
+    times: TimeSettings = TIERING_TIMES
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,8 +28,10 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_objects_exist
+from tiering.model.time_settings import SqlSettings
 from tiering.query import memory
 from tiering.query.damage import explain_failure
+from tiering.query.differences import find_time_differences
 from tiering.query.engine import DatasetScan, Progress, open_engine
 from tiering.query.explain import PROFILE_PREFIX, ExplainMode, describe_plan, split_explain
 from tiering.query.export.spool import ResultSpool
@@ -65,8 +67,10 @@ def query(
     is_ad_hoc: bool = False,
     spool: ResultSpool | None = None,
     is_piecewise: bool = False,
+    settings: SqlSettings | None = None,
+    needs_exact_times: bool = False,
 ) -> pa.Table:
-    """Run or EXPLAIN one SELECT in which each dataset is a table. Timestamps without a zone are UTC.
+    """Run or EXPLAIN one SELECT in which each dataset is a table.
 
     Conditions that compare a column with constants are pushed down to the stores, and simple aggregates to PostgreSQL
     (scans.py). A search for the newest rows stops early (cutoffs.py). Everything else is evaluated after fetching.
@@ -76,6 +80,8 @@ def query(
     long reads that no write depends on. `warn` is called with each reason why the result may differ from PostgreSQL's.
     `is_dry` checks the statement by running it on no rows. `is_ad_hoc` says that the holder of the database's
     login wrote the statement: it may then read untiered tables, and gets warnings about DuckDB's dialect.
+    A user's statement is evaluated in the time zone of its `settings`. Without them, the time zone is UTC.
+    `needs_exact_times` raises InexactTimes where DuckDB cannot apply those settings, instead of warning.
     With a `spool`, the rows go there instead of into the returned table.
     `is_piecewise` gives up the one snapshot for many short ones: a row that is updated or moved meanwhile may then be
     missed, or seen twice. A late row does not hide its older version, which takes memory for each key.
@@ -106,18 +112,27 @@ def query(
             declare_datasets(engine, stores, select, sources, warn, allows_untiered=is_ad_hoc)
             needs = [replace(need, columns=tuple(column_names[need.dataset])) for need in needs]
         needs_no_rows = is_dry or explain_mode is ExplainMode.PLAN or is_describe(select)
+        time_zone = duck.choose_time_zone(engine, settings.used) if settings else "UTC"
         planned_scans = []
         for need in needs:
             source = sources[need.dataset]
-            scan = replace(plan_scan(engine, source.dataset, select, need, source.columns), now=now, warn=warn)
+            scan = replace(
+                plan_scan(engine, source.dataset, select, need, source.columns, time_zone), now=now, warn=warn
+            )
             if is_piecewise:
                 scan = replace(scan, is_piecewise=True, summary=None, newest=None)
             planned_scans.append(scan)
             scans.append(scan.without_rows() if needs_no_rows else scan)
-        prepared = prepare_statement(engine, stores, statement, select, scans, checks_dialect=is_ad_hoc)
+        time_differences = find_time_differences(select, scans, settings, time_zone) if settings else []
+        if needs_exact_times:
+            time_differences = [replace(d, is_refused=not d.is_in_both_engines) for d in time_differences]
+        prepared = prepare_statement(
+            engine, stores, statement, select, scans, checks_dialect=is_ad_hoc, time_differences=time_differences
+        )
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
         scans[:] = fetch_scans(engine, stores, scans, progress, may_use_replica)
+        duck.set_time_zone(engine, time_zone)
         duck.lock_down(engine)  # until here, only constants and plain conditions have been evaluated
         scan_needs = list(zip(scans, needs, strict=True))
         result = run_statement(engine, stores, prepared, scan_needs, warn, None if explain_mode else spool)

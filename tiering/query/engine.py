@@ -101,6 +101,7 @@ class DatasetScan(ABC):
         is_piecewise: read each block range of a table in a snapshot of its own, and hide no older version.
         shows_exact: the statement names `_exact`.
         newest: set if older rows cannot change the answer once enough newer ones are found.
+        time_zone: the zone in which DuckDB runs the statement. Rows are always fetched in UTC.
     """
 
     dataset: Dataset
@@ -116,6 +117,7 @@ class DatasetScan(ABC):
     row_filter: RowFilter | None = None
     shows_exact: bool = False
     newest: NewestNeed | None = None
+    time_zone: str = "UTC"
 
     @staticmethod
     @abstractmethod
@@ -181,7 +183,13 @@ class DatasetScan(ABC):
             operator = "IN" if len(bound.values) > 1 else bound.operator
             placeholders = ", ".join("?" * len(bound.values))
             tests.append(f"{quote_identifier(bound.column)} {operator} ({placeholders})")
-        return " AND ".join(tests) or "true", [value for bound in self.bounds for value in bound.values]
+        return " AND ".join(tests) or "true", [value for bound in self.bounds for value in self.parameters_of(bound)]
+
+    def parameters_of(self, bound: BoundFilter) -> tuple[Any, ...]:
+        """Return a bound's values for DuckDB. Those for a date or a timestamp get no zone, which would shift them."""
+        if not any(c.name == bound.column and c.kind in (Kind.DATE, Kind.TIMESTAMP) for c in self.columns):
+            return bound.values
+        return tuple(at.replace(tzinfo=None) if isinstance(at, datetime) else at for at in bound.values)
 
     @property
     def symbols(self) -> tuple[str, ...]:

@@ -32,9 +32,14 @@ _ORDERED_TIME_KINDS = (*_CALENDAR_KINDS, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind
 
 
 def plan_scan(
-    engine: duck.Connection, dataset: Dataset, select: Node, need: DatasetNeed, columns: tuple[Column, ...]
+    engine: duck.Connection,
+    dataset: Dataset,
+    select: Node,
+    need: DatasetNeed,
+    columns: tuple[Column, ...],
+    time_zone: str,
 ) -> DatasetScan:
-    """Evaluate the constants of a dataset's filters, and return its scan."""
+    """Evaluate the constants of a dataset's filters in the statement's time zone, and return its scan."""
     used_names = set(need.columns)
     if need.wants_exact:
         # `_exact` covers only fetched columns, so fetch every column that can have such a value.
@@ -44,7 +49,11 @@ def plan_scan(
     scan_columns = tuple(c for c in columns if c.name in used_names or c.name in dataset.key)
     # The rows in which a column's value is unknown must be seen, to warn of them.
     kinds = {c.name: c.kind for c in columns if not c.unknown_until}
-    bounds_by_use = [list(_evaluate_filters(engine, dataset, use.filters, kinds)) for use in need.uses]
+    bounds_by_use = []
+    with duck.in_time_zone(engine, time_zone):
+        for use in need.uses:
+            filters = [_widen_for_zone(condition, kinds, time_zone) for condition in use.filters]
+            bounds_by_use.append(list(_evaluate_filters(engine, dataset, filters, kinds)))
     bounds = bounds_by_use[0] if len(need.uses) == 1 else list(_enclose_bounds(bounds_by_use))
     scan = scan_class_of(dataset)(
         dataset,
@@ -54,6 +63,7 @@ def plan_scan(
         shows_exact=need.wants_exact,
         only_for_identity=frozenset(dataset.key) - used_names,
         value_bounds=tuple(bound for bound in bounds if bound.column not in dataset.key),
+        time_zone=time_zone,
     )
     if dataset.is_tiered and kinds.get(dataset.time_column) in _ORDERED_TIME_KINDS:
         begins = [replace(scan, bounds=tuple(use_bounds)).begin for use_bounds in bounds_by_use]
@@ -67,6 +77,19 @@ def plan_scan(
     if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATING_KINDS for bound in bounds):
         return replace(scan, summary=summary)
     return scan
+
+
+def _widen_for_zone(condition: ColumnFilter, kinds: Mapping[str, Kind], time_zone: str) -> ColumnFilter:
+    """Let a filter pass a further day on each side, if the time zone shifts its column before the comparison.
+
+    That is so for the date of an instant. A `timestamp` is shifted if it is compared with an instant, and a change of
+    the clocks then puts its values in another order.
+    """
+    kind = kinds.get(condition.column)
+    may_meet_instant = kind is Kind.TIMESTAMP and any(value["class"] != "CONSTANT" for value in condition.values)
+    if time_zone == "UTC" or not (condition.days_after or may_meet_instant):
+        return condition
+    return replace(condition, days_before=condition.days_before + 1, days_after=max(condition.days_after, 1) + 1)
 
 
 def _enclose_bounds(bounds_by_use: Sequence[Sequence[BoundFilter]]) -> Iterator[BoundFilter]:

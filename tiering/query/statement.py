@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
-import numpy as np
 import pyarrow as pa
 
 from tiering import errors
 from tiering.model import EXACT_COLUMN
 from tiering.policy.kinds import row_datasets
+from tiering.query.differences import affects_data, find_sort_differences
 from tiering.query.engine import DatasetScan
 from tiering.query.export.spool import ResultSpool
 from tiering.query.export.values import NUMBER_AS_TEXT
@@ -31,6 +31,7 @@ from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_
 from tiering.query.plan.operands import Macro, MacroPurpose, OperandRewriter
 from tiering.query.plan.rewrite import StatementRewriter
 from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, require_select, walk_tree
+from tiering.query.plan.times import InexactTimes
 from tiering.query.stores import catalog, duck
 from tiering.query.stores.streaming import stream_result
 from tiering.query.summaries import rewrite_over_summaries
@@ -101,6 +102,7 @@ def prepare_statement(
     scans: Sequence[DatasetScan],
     *,
     checks_dialect: bool,
+    time_differences: Sequence[DialectDifference],
 ) -> PreparedStatement:
     """Rewrite a statement that computes with columns that are stored as text, or whose scan has a summary.
 
@@ -123,9 +125,10 @@ def prepare_statement(
     if names := ", ".join(sorted(rewriter.unconverted)):
         warnings.append(f"SUMMARIZE and COLUMNS(…) compare {names} as text. Name a column to compare its values.")
     columns = [column for scan in scans for column in scan.visible_columns]
-    differences = []
+    differences = [*time_differences]
     if checks_dialect:
-        differences = [*find_differences(select, text, columns), *find_padded_outputs(outputs, columns)]
+        differences += [*find_differences(select, text, columns), *find_padded_outputs(outputs, columns)]
+        differences += find_sort_differences(stores, select, scans, _list_text_domains(scans, datasets))
     if any(is_plain_numeric(node, text) for node in walk_tree(new_select)):
         differences.append(DialectDifference(NUMERIC_CAST))
     is_unchanged = new_select == require_select(duck.parse_sql(engine, text))
@@ -134,7 +137,7 @@ def prepare_statement(
         list(rewriter.operands.macros.values()),
         outputs,
         warnings,
-        differences,
+        list(dict.fromkeys(differences)),
         has_only_tables=all(isinstance(scan, TableScan) for scan in scans),
         has_misread_json_operator=has_misread_json_operator(select),
     )
@@ -148,6 +151,15 @@ def _dataset_fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[
     return [ResultField(c.name, origins.get(c.name)) for c in scan.visible_columns] + (
         [ResultField(EXACT_COLUMN)] if has_exact else []
     )
+
+
+def _list_text_domains(scans: Sequence[DatasetScan], datasets: Mapping[str, Sequence[ResultField]]) -> list[str]:
+    """List the columns that are stored as text and that no macro compares, because their type is a domain over text."""
+    names = []
+    for scan in scans:
+        fields = datasets[scan.dataset.name]
+        names += [field.name for field in fields if field.name in scan.postgres_text_columns and not field.origin]
+    return names
 
 
 def run_statement(
@@ -165,11 +177,16 @@ def run_statement(
         result = _execute_with_widening(partial(_execute, engine, prepared.text, spool), list(views.values()))
         warnings += [warning for view in views.values() for warning in view.missing_values()]
         for difference in prepared.differences:
-            if _affects_data(difference, list(views.values()), spool or result):
-                warnings.append(prepared.with_other_engine(difference.warning))
+            warning = difference.warning
+            if not difference.is_in_both_engines:
+                warning = prepared.with_other_engine(warning)
+            if warning not in warnings and affects_data(stores, difference, list(views.values()), spool or result):
+                if difference.is_refused:
+                    raise InexactTimes("query", "SQL", "the default engine cannot read its times", difference.warning)
+                warnings.append(warning)
     for warning in dict.fromkeys(warnings):
         warn(warning)
-    result = _with_numbers_marked(result, prepared.outputs)
+    result = _with_numbers_marked(_with_times_in_utc(result), prepared.outputs)
     if spool:
         spool.schema = result.schema
     return result
@@ -183,20 +200,6 @@ def _execute(engine: duck.Connection, text: str, spool: ResultSpool | None) -> p
     relation.create_view("tiering result")
     spool.fill(stream_result(engine, 'FROM "tiering result"', types=list(map(str, relation.types))))
     return pa.Table.from_batches([], spool.schema).rename_columns(relation.columns)
-
-
-def _affects_data(difference: DialectDifference, views: Sequence[DatasetView], result: pa.Table | ResultSpool) -> bool:
-    if difference.characters:
-        return any(view.has_text(difference.characters, difference.columns) for view in views)
-    if difference.padded_output:
-        index, length = difference.padded_output
-        texts = (text for batch in result.to_batches() for text in batch[index].drop_null().unique().to_pylist())
-        return any(len(str(text)) < length for text in texts)
-    if difference.needs_infinity:
-        columns = (column for batch in result.to_batches() for column in batch.columns)
-        floats = (column for column in columns if pa.types.is_floating(column.type))
-        return any(not np.isfinite(column.drop_null().to_numpy()).all() for column in floats)
-    return True
 
 
 def _execute_with_widening(execute: Callable[[], pa.Table], views: Sequence[DatasetView]) -> pa.Table:
@@ -237,6 +240,15 @@ def _choose_hint(cause: str, prepared: PreparedStatement) -> str:
     if not prepared.has_only_tables and re.search(_UNKNOWN_COLUMN, cause):
         return f"{_COLUMNS_HINT} A document's field is a column once the policy declares it under `fields`."
     return next((hint for pattern, hint in _HINTS if re.search(pattern, cause)), prepared.with_other_engine(DIALECT))
+
+
+def _with_times_in_utc(result: pa.Table) -> pa.Table:
+    """Label the instants as UTC. DuckDB labels them with the statement's time zone, which changes no value."""
+    for index, field in enumerate(result.schema):
+        if pa.types.is_timestamp(field.type) and field.type.tz not in (None, "UTC"):
+            column = result.column(index).cast(pa.timestamp(field.type.unit, "UTC"))
+            result = result.set_column(index, field.name, column)
+    return result
 
 
 def _with_numbers_marked(result: pa.Table, outputs: Sequence[ResultField]) -> pa.Table:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -85,6 +85,17 @@ def select_latest_times(scan: DatasetScan) -> str:
     time = next(column for column in scan.columns if column.name == scan.dataset.time_column)
     result = scan.summary.result_column(ColumnAggregate("max", time))
     return f"SELECT {quote_identifier(result.name)} FROM {_summary_table(scan)}"
+
+
+def select_values(scan: DatasetScan, names: Collection[str]) -> list[str]:
+    """Return a SELECT of `value` for each group key and aggregate that PostgreSQL has made from these columns."""
+    if not scan.summary:
+        return []
+    columns = [column for column in scan.summary.groups if column.name in names]
+    for measure in scan.summary.measures:
+        if measure.column and measure.column.name in names and measure.function != "count":
+            columns.append(scan.summary.result_column(measure))
+    return [f"SELECT {quote_identifier(column.name)} AS value FROM {_summary_table(scan)}" for column in columns]
 
 
 def _summary_table(scan: DatasetScan) -> str:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 from tiering.model import EXACT_COLUMN, Kind
 from tiering.model.text import plural
+from tiering.query import summaries
 from tiering.query.engine import DatasetScan, quote_identifier, quote_literal
 from tiering.query.plan.syntax import DatasetNeed
 from tiering.query.plan.text_types import WIDE_DIGITS
@@ -86,6 +88,33 @@ class DatasetView:
         condition, values = self.scan.condition
         statement = f"SELECT 1 FROM {self.stored_view} WHERE {condition} AND ({' OR '.join(tests)}) LIMIT 1"
         return bool(tests and self.engine.execute(statement, values).fetchall())
+
+    def has_null(self, names: Collection[str]) -> bool:
+        """Return whether one of these columns is NULL in a fetched row."""
+        return any(
+            self.engine.execute(f"SELECT 1 FROM ({select}) WHERE value IS NULL LIMIT 1", values).fetchall()
+            for select, values in self._select_values(names)
+        )
+
+    def list_texts(self, names: Collection[str], limit: int) -> list[str]:
+        """List up to `limit` distinct texts of each of these columns."""
+        texts = []
+        for select, values in self._select_values(names):
+            statement = f"SELECT DISTINCT value::VARCHAR FROM ({select}) WHERE value IS NOT NULL LIMIT {limit:d}"
+            texts += [text for (text,) in self.engine.execute(statement, values).fetchall()]
+        return texts
+
+    def _select_values(self, names: Collection[str]) -> Iterator[tuple[str, list[Any]]]:
+        """Yield a SELECT of each column as `value`, with its parameters. Some rows may exist only as aggregates."""
+        condition, values = self.scan.condition
+        for column in self.scan.visible_columns:
+            if column.name in names:
+                yield (
+                    f"SELECT {quote_identifier(column.name)} AS value FROM {self.stored_view} WHERE {condition}",
+                    values,
+                )
+        for select in summaries.select_values(self.scan, names):
+            yield select, []
 
     def missing_values(self) -> Iterator[str]:
         """After the statement has run, describe the values that it saw as NULL because only `_exact` has them."""

@@ -40,6 +40,7 @@ from tiering.repair.stores.writes import WrongOutcome
 from tiering.repair.units import list_expired_units
 from tiering.repair.writer import TableWriter, create_pacer
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.postgres.connection import execute_format, identifier
 from tiering.stores.postgres.rows.catalog import referencing_keys
 from tiering.stores.postgres.rows.children import foreign_key
@@ -92,7 +93,8 @@ class TableComparison(Comparison):
         self._graph.keys = read_owner_keys(self.side)
         self._add_with_descendants(self._find_named_table())
         if self.request.where:
-            self._named.select_where(self.request.where)
+            times = read_sql_settings(self.stores.hot, self.stores.warm).used
+            self._named.select_where(self.request.where, times)
             if self._follows_children:
                 self._graph.spread(Reference.select_children)
         else:  # a DROP or a TRUNCATE CASCADE also takes the child rows whose reference is NULL

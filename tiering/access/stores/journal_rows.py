@@ -14,13 +14,14 @@ import asyncpg
 from tiering import errors
 from tiering.access.plan.replay import ABSENT
 from tiering.access.stores.postgres import AsyncConnection, AsyncPostgres, quote_name
+from tiering.stores.postgres.time_settings import SET_DATABASE_TIMES
 
 _POSITION = "SELECT position, xmin FROM tiering.journal WHERE journal = $1"
 _ADVANCE = """INSERT INTO tiering.journal (journal, position) VALUES ($1, $2) ON CONFLICT (journal)
               DO UPDATE SET position = EXCLUDED.position, changed_at = clock_timestamp()
               WHERE journal.position < EXCLUDED.position RETURNING position"""
 # The rows are upserts, whatever the dataset's `late` says about a plain COPY.
-_BEGIN_ROWS = "SELECT pg_current_xact_id()::xid, set_config('tiering.late', 'upsert', true)"
+_BEGIN_ROWS = f"SELECT pg_current_xact_id()::xid, set_config('tiering.late', 'upsert', true), {SET_DATABASE_TIMES}"
 
 
 @dataclass(frozen=True, slots=True)

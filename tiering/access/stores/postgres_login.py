@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from tiering.errors import SettingsError
 from tiering.lifecycle import CLIENT_NAME
 from tiering.stores.postgres import startup
-from tiering.stores.postgres.connection import EXTEND_SEARCH_PATH, SESSION_SETTINGS, map_errors
+from tiering.stores.postgres.connection import EXTEND_SEARCH_PATH, REPLACE_OWNER_TIMES, STARTUP_SETTINGS, map_errors
 from tiering.stores.postgres.urls import parse_options, parse_url, split_hosts, system_ca_file
 
 CONNECT_SECONDS = 2.0
@@ -67,7 +67,7 @@ def connection_arguments(url: SecretStr, name: str) -> dict[str, Any]:
         del parameters["channel_binding"]
     if "hostaddr" in parameters and parameters.get("sslmode") != "verify-full":
         parameters["host"] = parameters.pop("hostaddr")
-    settings = {key: value for key, value in SESSION_SETTINGS.items() if key != "client_encoding"}
+    settings = {key: value for key, value in STARTUP_SETTINGS.items() if key != "client_encoding"}
     settings |= {"application_name": CLIENT_NAME, **startup.STARTUP_MARK}
     settings["tiering.cold_rows"] = "omit"  # the client finds cold units in the ledger, and reads them from the lake
     settings |= {setting: parameters.pop(key) for key, setting in _SERVER_SETTINGS.items() if key in parameters}
@@ -107,7 +107,7 @@ async def open_session(url: SecretStr, name: str, dsn: str, server_settings: Map
             missing_settings = parse_options(own_settings.pop("options", "")) | own_settings | missing_settings
         if missing_settings:
             await connection.execute(_SET_ALL, list(missing_settings), list(missing_settings.values()))
-        await connection.execute(EXTEND_SEARCH_PATH)
+        await connection.execute(f"SELECT {REPLACE_OWNER_TIMES}; {EXTEND_SEARCH_PATH}")
     except BaseException:
         connection.terminate()
         raise

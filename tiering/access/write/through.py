@@ -40,6 +40,7 @@ from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.rows import distinct_keys, group_by_columns
 from tiering.model import Dataset
 from tiering.stores.postgres.copy_text import require_unambiguous
+from tiering.stores.postgres.time_settings import SET_DATABASE_TIMES
 
 STATEMENT_SECONDS = 4.0
 """The server-side statement timeout of a write."""
@@ -261,7 +262,7 @@ def upsert_statement(table: str, shape: TableShape, columns: Sequence[str], is_o
     names = ", ".join(map(quote_name, columns))
     parameters = [f"${place}::{_widest_type(shape.type_of(name))}" for place, name in enumerate(columns, 1)]
     if is_one:
-        source = f"VALUES ({', '.join(parameters)})"
+        source = f"SELECT {', '.join(parameters)}"
     else:
         source = f"SELECT * FROM unnest({', '.join(f'{parameter}[]' for parameter in parameters)})"
     # DO NOTHING would not return the existing row, so a row with only key columns assigns one to itself.
@@ -269,9 +270,11 @@ def upsert_statement(table: str, shape: TableShape, columns: Sequence[str], is_o
     assignments = ", ".join(f"{quote_name(name)} = EXCLUDED.{quote_name(name)}" for name in updated_columns)
     conflict = ", ".join(map(quote_name, shape.key))
     quoted_table = quote_name(*table.split("."))
+    # The table's constraints and defaults need the database's time zone. Setting it here saves a round trip.
+    sets_times = f"(SELECT ROW({SET_DATABASE_TIMES})::text) IS NOT NULL"
     return (
-        f"INSERT INTO {quoted_table} ({names}) {source} ON CONFLICT ({conflict}) DO UPDATE SET {assignments} "
-        "RETURNING *"
+        f"INSERT INTO {quoted_table} ({names}) {source} WHERE {sets_times} "
+        f"ON CONFLICT ({conflict}) DO UPDATE SET {assignments} RETURNING *"
     )
 
 

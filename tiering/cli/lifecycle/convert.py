@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Annotated
 
 import typer
@@ -67,8 +68,9 @@ def convert(
     with open_current_stores() as stores, output.progress(f"convert {dataset}") as advance:
         target = require_dataset(stores, dataset)
         problem = ""
+        times = None
         if dry_run:
-            units, values = preview_conversion(stores, target, request, now)
+            units, values, times = preview_conversion(stores, target, request, now)
         else:
             units = convert_dataset(stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total))
             values = []
@@ -80,6 +82,8 @@ def convert(
         "units": [dict(zip(headers, row, strict=True)) for row in rows],
         "values": [value._asdict() for value in values],
     }
+    if times:
+        document |= asdict(times)
     verb = "deleted" if discard_rows else "rebuilt"
     tables = [output.Table(f"would be {verb}" if dry_run else verb, headers, rows)]
     if values:
@@ -87,4 +91,6 @@ def convert(
             output.Table("values in the newest unit", ["key", "column", "old", "new"], values, keep_empty=True)
         )
     output.emit(document, as_json, *tables)
+    if times:
+        output.note(f"The SQL was evaluated with {times}.")
     output.exit_on_problems([problem] if problem else [])

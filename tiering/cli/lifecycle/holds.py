@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
@@ -13,6 +15,7 @@ from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Json, actor, parse_bound, parse_unit
 from tiering.context import open_current_stores, select_families
+from tiering.model.table_time import has_wall_clock
 from tiering.model.text import format_time
 
 if TYPE_CHECKING:
@@ -56,6 +59,8 @@ def hold_place(subject: Subject, reason: Reason, begin: Begin = None, end: End =
         family_names = {member.name for member in select_families(stores.policies, [name])}
         holds = [hold for hold in stores.ledger.holds() if hold.dataset in family_names and hold.begin == begin_at]
         coverages = measure_coverage(stores, holds)
+        if begin and end:
+            _warn_of_dates_in_utc(stores, _find_dataset(stores, name), begin, end)
     _show_coverage("held", {"held": subject, "reason": reason, "warnings": problems}, coverages, as_json)
     if problems:
         output.note("The hold is in force. The next sweep writes the missing records.")
@@ -94,6 +99,22 @@ def hold_list(as_json: Json = False) -> None:
         coverages = measure_coverage(stores, stores.ledger.holds())
         warn_if_diverged(stores)
     _show_coverage("holds", {}, coverages, as_json)
+
+
+def _warn_of_dates_in_utc(stores: Stores, dataset: Dataset, begin: str, end: str) -> None:
+    """Say that a date meant midnight UTC, if the database's days begin at another time."""
+    from tiering.stores.ledger.sql_settings import read_sql_settings
+
+    if has_wall_clock(dataset) or not any(re.fullmatch(r"\d{4}-\d\d-\d\d", text) for text in (begin, end)):
+        return
+    with suppress(errors.StoreUnavailable):  # the hold is in force, whether or not the hot database answers
+        times = read_sql_settings(stores.hot, stores.warm).database
+        if not times.is_utc:
+            output.note(
+                f"Warning: a date in --from or --to means midnight UTC, but the database has the time zone "
+                f"{times.time_zone}. To cover your local days, place the hold again with your offset from UTC, "
+                "as in `--from 2024-03-01T00:00+08:00`."
+            )
 
 
 def _parse_range(

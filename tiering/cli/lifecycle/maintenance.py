@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import astuple, replace
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -22,6 +23,19 @@ policies_app = typer.Typer(help="Validate the policy file.", no_args_is_help=Tru
 DEFAULT_POLICIES = Path("deployments/policies.yaml")
 
 
+SQL_SETTINGS_HELP = (
+    "The time zone and date style for your SQL in query, delete, update and other commands. "
+    "A new installation uses those of the database. One from before 0.8 keeps UTC until you choose."
+)
+
+
+class SqlChoice(StrEnum):
+    """The values of --sql-settings."""
+
+    DATABASE = "database"
+    UTC = "utc"
+
+
 def install(
     data_class: DataClassOption = None,
     enables_lock: Annotated[
@@ -31,6 +45,7 @@ def install(
         list[str] | None,
         typer.Option("--allow-publication", metavar="<name>", help="Let this publication include Tiering's tables."),
     ] = None,
+    sql_settings: Annotated[SqlChoice | None, typer.Option(help=SQL_SETTINGS_HELP)] = None,
     as_json: Json = False,
     at: At = None,
 ) -> None:
@@ -47,6 +62,7 @@ def install(
     """
     from tiering.onboarding import install_policy
     from tiering.settings import load_settings
+    from tiering.stores.ledger.sql_settings import choose_sql_settings
 
     now = parse_time_option(at)
     with open_current_stores() as stores:
@@ -60,6 +76,11 @@ def install(
             enables_lock=enables_lock,
             allowed_publications=allowed_publications or (),
         )
+        if sql_settings:
+            times = choose_sql_settings(
+                stores.hot, stores.warm, actor(), uses_database=sql_settings is SqlChoice.DATABASE
+            )
+            output.note(f"Your SQL is now evaluated with {times}.")
     table = output.Table("installed", ["dataset", "columns", "units adopted"], map(astuple, installed))
     output.emit({"installed": installed}, as_json, table)
 

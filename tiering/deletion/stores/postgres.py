@@ -15,6 +15,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.text import plural
+from tiering.model.time_settings import TimeSettings
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     Postgres,
@@ -32,25 +33,34 @@ from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_trigger
 from tiering.stores.postgres.rows import links, transfer
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import hot_relation, join_ancestors
+from tiering.stores.postgres.time_settings import database_times, use_times
 
 KEYS = "pg_temp.delete_keys"
 ROWS = "pg_temp.delete_rows"
 
 
-def row_hash(columns: Iterable[str], alias: str) -> str:
-    """Return SQL for the 64 characters that stand for the key of an append-only table's row."""
+def row_hash(columns: Iterable[str], alias: str, as_text: str = "{}::text") -> str:
+    """Return SQL for the 64 characters that stand for the key of an append-only table's row.
+
+    `as_text` is the SQL that prints the row as Tiering's own sessions do.
+    """
     values = ", ".join(f"{partitions.quote_name(alias)}.{partitions.quote_name(name)}" for name in sorted(columns))
-    return f"encode(sha256(textsend(ROW({values})::text)), 'hex')"
+    row = as_text.format(f"ROW({values})")
+    return f"encode(sha256(textsend({row})), 'hex')"
 
 
-def count_hot_matches(database: Postgres, dataset: Dataset, selection: str, count_max: int) -> int:
+def count_hot_matches(database: Postgres, dataset: Dataset, selection: str, count_max: int, times: TimeSettings) -> int:
     """Count the hot table's rows for a valid `alias WHERE condition`, up to a maximum, in a transaction of its own.
 
     Returns 0 if the condition fails on a row, or the table is gone: the search of all tiers explains such an error.
     """
     rows = f"SELECT FROM {partitions.regclass(dataset.hot_table)} AS {selection} LIMIT {count_max:d}"
     try:
-        with database.transaction("search", dataset.name, read_only=True) as connection, owner_settings(connection):
+        with (
+            database.transaction("search", dataset.name, read_only=True) as connection,
+            owner_settings(connection),
+            use_times(connection, times),
+        ):
             return int(fetch_value(connection, f"SELECT count(*) FROM ({rows}) selected"))
     except errors.PermanentError:
         return 0
@@ -344,6 +354,7 @@ class UnitRows:
                     part.begin < self.unit.end and self.unit.begin < part.end
                 ):
                     stack.enter_context(without_triggers(self.connection, part.name, BEFORE_INSERT_ROW))
+            stack.enter_context(database_times(self.connection))
             count = self._run(
                 """INSERT INTO {hot} ({filled}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {absent}
                    ON CONFLICT DO NOTHING""",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import psycopg2
 from psycopg2.extensions import connection as Connection
@@ -20,6 +20,7 @@ from tiering.deletion.stores.update_triggers import (
     require_suppressible,
 )
 from tiering.model import Column, Dataset
+from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.query.plan import BadQuery
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, owner_settings
@@ -28,6 +29,7 @@ from tiering.stores.postgres.matching import mentions_name
 from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
 from tiering.stores.postgres.rows.constraints import outgoing_keys
+from tiering.stores.postgres.time_settings import may_differ_in_psql, use_times
 
 NEW_ROW = "new row"
 """The alias of a row with its new values, in `RowChange.violation_sql`."""
@@ -88,6 +90,7 @@ class RowChange:
         violations: cause → the condition on NEW_ROW under which the table would refuse it.
         limited_types: column name → its type, or that of its domain, if that limits its length.
         trigger_names: the triggers and rules that must not run for the hot rows.
+        times: the settings for `expressions` and `condition`. The constraints always get the database's.
     """
 
     expressions: Mapping[str, str]
@@ -97,6 +100,7 @@ class RowChange:
     violations: Mapping[str, str]
     limited_types: Mapping[str, str]
     trigger_names: tuple[str, ...] = ()
+    times: TimeSettings = TIERING_TIMES
 
     @property
     def violation_sql(self) -> str:
@@ -205,6 +209,21 @@ def _list_violations(connection: Connection, dataset: Dataset, columns: Sequence
     return violations
 
 
+def without_sensitive_checks(
+    connection: Connection, dataset: Dataset, change: RowChange, settings: SqlSettings
+) -> RowChange:
+    """Leave out the constraints that cannot be tried in the same statement as the expressions.
+
+    That happens only in an installation that has kept UTC. They are still checked before each unit is changed.
+    """
+    rows = f"{regclass(dataset.hot_table)} {quote_name(NEW_ROW)}"
+    violations = {}
+    for cause, test in change.violations.items():
+        if not may_differ_in_psql(connection, f"SELECT FROM {rows} WHERE {test}", settings):
+            violations[cause] = test
+    return replace(change, violations=violations)
+
+
 def require_repeatable(connection: Connection, dataset: Dataset, change: RowChange, tiered: Sequence[Dataset]) -> None:
     """Raise BadQuery unless a user's SQL is valid, and gives a row the same result in any transaction and tier."""
     alias = quote_name(dataset.name)
@@ -214,7 +233,7 @@ def require_repeatable(connection: Connection, dataset: Dataset, change: RowChan
         tests.append(f"(\n{text}\n) IS NULL AND CASE WHEN true THEN\n{text}\nEND IS NULL")
     create = "CREATE TEMP TABLE update_empty ON COMMIT DROP AS TABLE {} WITH NO DATA"
     execute_format(connection, create, dataset.hot_table)
-    with map_statement_errors(dataset), owner_settings(connection):
+    with map_statement_errors(dataset), owner_settings(connection), use_times(connection, change.times):
         where = " AND ".join(tests)
         execute(connection, f"CREATE TEMP VIEW update_statement AS SELECT FROM update_empty {alias} WHERE {where}")
         update = f"UPDATE update_empty {alias} SET {assignments_sql(change.expressions)} WHERE (\n{change.condition}\n)"

@@ -25,6 +25,7 @@ from tiering.stores.postgres.copy import stream_table
 from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.late_rows import without_triggers
 from tiering.stores.postgres.partitions import quote_name, regclass
+from tiering.stores.postgres.time_settings import database_times, use_times
 
 MOVE_COLUMN = '"tiering move"'
 _TRASHED = '"trashed row"'
@@ -108,7 +109,7 @@ class UpdateTrash(UnitRows):
             update = """UPDATE {table} r SET ({names}) = (SELECT {names} FROM {rows} o WHERE {same})
                         WHERE {within} AND {is_listed}"""
             self._run("CREATE INDEX ON {rows} ({key})")
-            with map_statement_errors(self.dataset, _CORRECT_HINT):
+            with map_statement_errors(self.dataset, _CORRECT_HINT), database_times(self.connection):
                 self._run(update, table=table, names=column_list(names), is_listed=self._key_in_condition(ROWS))
         return count
 
@@ -140,14 +141,14 @@ class UpdateTrash(UnitRows):
         old_values = {old_column(column): quote_name(column.name) for column in change.columns}
         assignments = f"{assignments_sql({**change.expressions, **old_values})}, {MOVE_COLUMN} = {move_id:d}"
         with map_statement_errors(self.dataset, _CORRECT_HINT):
-            with owner_settings(self.connection):
+            with owner_settings(self.connection), use_times(self.connection, change.times):
                 execute(self.connection, f"DELETE FROM {ROWS} {alias} WHERE (\n{change.condition}\n) IS NOT TRUE")
                 count = execute(self.connection, f"UPDATE {ROWS} {alias} SET {assignments}")
             if change.generated:
                 execute(self.connection, f"UPDATE {ROWS} SET {assignments_sql(change.generated)}")
-            position = fetch_value(
-                self.connection, f"SELECT min({change.violation_sql}) FROM {ROWS} {quote_name(NEW_ROW)}"
-            )
+            with database_times(self.connection):
+                first_violation = f"SELECT min({change.violation_sql}) FROM {ROWS} {quote_name(NEW_ROW)}"
+                position = fetch_value(self.connection, first_violation)
         if position is not None:
             cause = f"a new row violates {list(change.violations)[position]}"
             raise errors.RowsRefused("update", self.unit.name, cause, _CORRECT_HINT)

@@ -24,7 +24,13 @@ from tiering.deletion import api as deletion
 from tiering.deletion.condition import TooManyRows, too_many_rows_error
 from tiering.deletion.plan import Deleted, SkippedRows, span_of
 from tiering.deletion.request import DeleteRequest
-from tiering.deletion.stores.update_checks import RowChange, plan_change, require_repeatable, unsupported_error
+from tiering.deletion.stores.update_checks import (
+    RowChange,
+    plan_change,
+    require_repeatable,
+    unsupported_error,
+    without_sensitive_checks,
+)
 from tiering.deletion.stores.update_triggers import TriggerChoice
 from tiering.deletion.tables import TableDeletion
 from tiering.deletion.updates.effects import open_update_trash, update_unit
@@ -44,6 +50,7 @@ from tiering.lifecycle.schema import (
 from tiering.model import Dataset, Form, State, Unit
 from tiering.model.migration import OpenUpdate
 from tiering.model.text import plural
+from tiering.model.time_settings import SqlSettings, TimeSettings
 from tiering.policy.spans import add_span
 from tiering.query.postgres.api import list_tiered_tables
 from tiering.stores.ledger import table_evidence
@@ -51,6 +58,7 @@ from tiering.stores.ledger.audit import list_audit_details
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.reconciliation import unreported_audit_rows
 from tiering.stores.ledger.records import MoveRecord, TrashRecord
+from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory
@@ -118,10 +126,13 @@ def select_update(
         AlreadyExists: this update has finished, another one is open, or an undo has skipped a selected row.
         HeldError, ObjectLocked: a selected row is protected.
     """
-    change = _require_valid_change(stores, dataset, statement)
-    number = _require_not_applied(stores, dataset, statement, change)
-    search = UpdateSearch(stores, dataset, statement.condition, now, change, tries_values=number is None)
     standing_moves = list_standing_moves(stores, dataset)
+    settings = _choose_settings(stores, dataset, statement, standing_moves)
+    change = _require_valid_change(stores, dataset, statement, settings.used)
+    number = _require_not_applied(stores, dataset, statement, change)
+    with stores.hot.transaction("update", dataset.name) as connection:
+        change = without_sensitive_checks(connection, dataset, change, settings)
+    search = UpdateSearch(stores, dataset, statement.condition, now, change, number is None, settings=settings)
     done_moves = [move for move in standing_moves if move.details.delete_number == number]
     set_ids = {column.field_id for column in change.columns if column.name in statement.expressions}
     skipping_moves = [m for m in standing_moves if m.details.skipped_count and set_ids & {*m.details.updated_field_ids}]
@@ -140,7 +151,20 @@ def select_update(
     return SelectedUpdate(statement, search, rows, number)
 
 
-def _require_valid_change(stores: Stores, dataset: Dataset, statement: UpdateStatement) -> RowChange:
+def _choose_settings(
+    stores: Stores, dataset: Dataset, statement: UpdateStatement, standing_moves: Sequence[MoveRecord]
+) -> SqlSettings:
+    """Return the installation's settings, or those of the interrupted update that this statement continues."""
+    update = read_change_state(stores, dataset).open_update
+    has_begun = update and any(move.details.delete_number == update.number for move in standing_moves)
+    if update and has_begun and update.digest == statement.digest(update.number):
+        return SqlSettings(update.times, update.times)
+    return read_sql_settings(stores.hot, stores.warm)
+
+
+def _require_valid_change(
+    stores: Stores, dataset: Dataset, statement: UpdateStatement, times: TimeSettings
+) -> RowChange:
     if dataset.form is not Form.TABLE or not dataset.is_tiered:
         hint = "To change a document, write all of it again. In a table that does not move, use an SQL UPDATE."
         raise errors.BadArgument("update", dataset.name, "it is not a tiered table", hint)
@@ -156,6 +180,7 @@ def _require_valid_change(stores: Stores, dataset: Dataset, statement: UpdateSta
         change = plan_change(
             connection, dataset, columns, statement.expressions, statement.condition, statement.triggers
         )
+        change = replace(change, times=times)
         require_repeatable(connection, dataset, change, list_tiered_tables(stores))
         for name, _, _ in inventory.list_publications(connection, inventory.list_tree(connection, dataset.hot_table)):
             raise unsupported_error(dataset, f"subscribers of the publication {name} would not see moved rows change")
@@ -302,7 +327,7 @@ def update_rows(
         if not (selection.keys or number):
             return selection.summary()
         request = prepare_request(stores, dataset, number, now, actor, statement.reason)
-        change = _require_valid_change(stores, dataset, statement)
+        change = _require_valid_change(stores, dataset, statement, selected.search.settings.used)
         digest = statement.digest(request.number)
         set_ids = tuple(column.field_id for column in change.columns if column.name in change.expressions)
         move_details = MoveDetails(updated_field_ids=set_ids, update_digest=digest)
@@ -310,7 +335,8 @@ def update_rows(
             move_details |= MoveDetails(suppressed_triggers=change.trigger_names)
         request = replace(request, details=move_details)
         changed_ids = frozenset(column.field_id for column in change.columns)
-        update = OpenUpdate(request.number, digest, changed_ids, _describe_columns(request.read_layout(dataset)))
+        columns = _describe_columns(request.read_layout(dataset))
+        update = OpenUpdate(request.number, digest, changed_ids, columns, change.times)
 
         def audit(action: str, details: Mapping[str, object], connection: Connection) -> None:
             details = {"update": request.number, **details, "reason": statement.reason}

@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 from typing_extensions import override
 
 from tiering import errors
-from tiering.deletion.condition import SAMPLE_CHARACTERS_MAX, TableCondition, key_expressions
+from tiering.deletion.condition import SAMPLE_CHARACTERS_MAX, TableCondition
 from tiering.deletion.plan import SelectedKeys, Span
 from tiering.deletion.stores.update_checks import NEW_ROW, RowChange, unsupported_error
 from tiering.lifecycle.schema import read_layout
@@ -34,10 +34,15 @@ class UpdateSearch(TableCondition):
         statement = f"SELECT expression FROM {self.dataset.name} WHERE …"
         return f'PostgreSQL evaluates --set and --where. Try them in `tiering query --engine postgres "{statement}"`.'
 
+    @property
+    @override
+    def _user_expressions(self) -> list[str]:
+        return self._cast_values(self.change.expressions)
+
     @override
     def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
         """Also raises RowsRefused if a new row would violate a constraint, and Unsupported if one has no usable key."""
-        expressions = key_expressions(self.stores, self.dataset)
+        expressions = self._key_expressions()
         trials = self._build_trials() if self.tries_values else {}
         chunks = self._query_at_most([*expressions, *trials], span, rows_max)
         for chunk in chunks:

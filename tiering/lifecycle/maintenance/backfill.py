@@ -32,6 +32,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier, map_errors
 from tiering.stores.postgres.late_guard import bypass_guard
+from tiering.stores.postgres.time_settings import database_times
 
 ROUNDS = 12
 """Planning rounds. A unit needs at most three moves, but other writers may add late rows meanwhile."""
@@ -152,7 +153,9 @@ def _upsert_rows(connection: Connection, dataset: Dataset, columns: tuple[str, .
                  WHERE ROW({t})::text <> ROW({g})::text OR EXISTS (SELECT FROM {hot} n WHERE {same_hot})"""
     # The rows have already been merged with their moved versions, so the late-write trigger must not do that.
     bypass_guard(connection)
-    return sum(execute(connection, sql.SQL(insert + upsert).format(**parts)) for insert in (insert_new, insert_changed))
+    statements = [sql.SQL(insert + upsert).format(**parts) for insert in (insert_new, insert_changed)]
+    with database_times(connection):
+        return sum(execute(connection, statement) for statement in statements)
 
 
 def _run_moves(

@@ -17,7 +17,8 @@ Rejected alternatives:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+import shlex
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TypeVar
@@ -41,12 +42,14 @@ from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout, record_layout
 from tiering.lifecycle.schema.table_layout import read_table_layout
 from tiering.lifecycle.schema.value_changes import TableEvidence, describe_changes, record_changes
-from tiering.model import Column, Dataset, Form, LakeColumn, State, Tier
+from tiering.model import Column, Dataset, Form, Kind, LakeColumn, State, Tier
 from tiering.model.migration import ChangeKind, Conversion, MigrationState
+from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import table_evidence, takeover
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.records import OPEN_STATES, Remedy, UnitRecord
+from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -135,16 +138,17 @@ def describe_open_changes(stores: Stores, dataset: Dataset) -> str:
 
 def preview_conversion(
     stores: Stores, dataset: Dataset, request: ConvertRequest, now: datetime
-) -> tuple[list[UnitRecord], list[ConvertedValue]]:
-    """Return the units that `convert_dataset` would rebuild, and some values of the newest one. Raises as it does.
+) -> tuple[list[UnitRecord], list[ConvertedValue], TimeSettings]:
+    """Return the units that `convert_dataset` would rebuild, some values of the newest one, and the settings it uses.
 
-    Like any run, it follows the table's columns. It records no answer.
+    Raises as `convert_dataset` does. Like any run, it follows the table's columns. It records no answer.
     """
     require_convertible(stores, dataset)
     marks.require_reconciled(stores, "convert", marks.stores_of(stores, dataset))
     layout, evidence = record_changes(stores, dataset, warns=False)
     follow_columns(stores, dataset, layout)
-    state, conversion, _ = _apply_answers(dataset, layout, evidence.state, request)
+    settings = read_sql_settings(stores.hot, stores.warm)
+    state, conversion, _ = _apply_answers(dataset, layout, evidence.state, request, settings.used)
     casts = {
         column.field_id: partitions.quote_name(column.name)
         for column in layout.retyped
@@ -154,11 +158,12 @@ def preview_conversion(
     converter = _build_converter(_read_columns(stores, dataset)[1], replace(state, conversion=conversion))
     units = _list_pending_units(stores, dataset, converter) if converter.has_work else []
     if not units or conversion.discards_rows:
-        return units, []
+        return units, [], conversion.times
+    _warn_of_kept_utc(stores, dataset, converter, settings)
     newest = max(units, key=lambda record: record.unit.begin)
     if newest.tier is Tier.COLD:
         readable.require_all_readable(stores, [newest], now)
-    return units, preview_unit(stores, dataset, newest, converter, layout.live)
+    return units, preview_unit(stores, dataset, newest, converter, layout.live), conversion.times
 
 
 def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) -> None:
@@ -224,7 +229,7 @@ def _reject_inherited_columns(dataset: Dataset, names: Collection[str]) -> None:
 
 
 def _apply_answers(
-    dataset: Dataset, layout: ColumnLayout, state: MigrationState, request: ConvertRequest
+    dataset: Dataset, layout: ColumnLayout, state: MigrationState, request: ConvertRequest, times: TimeSettings
 ) -> tuple[MigrationState, Conversion, set[int]]:
     """Return the state with the request's decisions, the conversion that it asks for, and the ids that it settles."""
     _reject_inherited_columns(dataset, request.expressions)
@@ -282,7 +287,34 @@ def _apply_answers(
             raise errors.BadArgument("convert", dataset.name, cause, hint)
         log.warning("the last conversion of %s had the same expressions, so it is not repeated", dataset.name)
         expressions = {}
-    return state, Conversion(0, expressions, {}, bool(request.discards_rows), is_finished=False), settled
+    times = _choose_times(dataset, layout, settled, times)
+    return state, Conversion(0, expressions, {}, bool(request.discards_rows), is_finished=False, times=times), settled
+
+
+def _choose_times(dataset: Dataset, layout: ColumnLayout, settled: Set[int], times: TimeSettings) -> TimeSettings:
+    """Return the settings for a conversion: `times`, unless it repeats a cast that the sample has confirmed in UTC."""
+    old_columns = {column.field_id: column for column in layout.stored}
+    for column in layout.retyped:
+        kinds = {column.kind, old_columns[column.field_id].kind}
+        has_zone_cast = Kind.TIMESTAMPTZ in kinds and len(kinds) > 1 and column.name not in layout.identifying
+        if times.is_utc or not has_zone_cast or column.field_id in settled:
+            continue
+        if not settled:
+            return TIERING_TIMES
+        cause = f"the migration has cast {column.name} in UTC, but your options are evaluated in {times.time_zone}"
+        old_value = partitions.quote_name(column.name)
+        if old_columns[column.field_id].kind is Kind.DATE:
+            old_value += "::timestamp"
+        option = shlex.quote(f"{column.name} = {old_value} AT TIME ZONE 'UTC'")
+        raise errors.BadArgument("convert", dataset.name, cause, f"Add `--set {option}` to the command.")
+    return times
+
+
+def _warn_of_kept_utc(stores: Stores, dataset: Dataset, converter: RowConverter, settings: SqlSettings) -> None:
+    if converter.conversion.expressions and settings.used != settings.database:
+        with stores.warm.transaction("convert", dataset.name) as connection:
+            if converter.may_differ_in_psql(connection, settings.database):
+                log.warning("%s", settings.warning)
 
 
 def _retype_columns(
@@ -308,7 +340,8 @@ def _record_request(
 ) -> TableEvidence:
     """Check the request, and record it in one transaction with the new columns."""
     layout, evidence = record_changes(stores, dataset, warns=False)
-    state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request)
+    settings = read_sql_settings(stores.hot, stores.warm)
+    state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request, settings.used)
     source, old_columns = _read_columns(stores, dataset)
     has_moved_rows = _has_moved_rows(stores, dataset)
 
@@ -333,6 +366,7 @@ def _record_request(
 
     if rebuilds := converter.has_work and bool(has_moved_rows or conversion.number):
         _require_rebuildable(stores, dataset, converter, now)
+        _warn_of_kept_utc(stores, dataset, converter, settings)
     with stores.warm.transaction("convert", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, Lock.COLUMNS.format(dataset.name))
         if rebuilds:

@@ -25,6 +25,7 @@ from tiering.stores.postgres.hypertables.compressed_writes import lift_decompres
 from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
+from tiering.stores.postgres.time_settings import set_database_times
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
 from tiering.stores.progress import Progress
 
@@ -115,13 +116,20 @@ class BatchConnection:
         self.progress.advance(count)
         return count
 
-    def iter_positions(self, table: str, where: sql.Composable) -> Iterator[list[str]]:
-        """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot."""
+    def iter_positions(
+        self, table: str, where: sql.Composable, *, has_constraints: bool = False
+    ) -> Iterator[list[str]]:
+        """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot.
+
+        `has_constraints` says that the condition includes the owner's constraints.
+        """
         from tiering.stores.arrow.sizes import split_by_size  # imports Arrow
 
         with self.transaction() as connection:
             size = _row_size(connection, table) if has_toast_data(connection, table) else sql.SQL("0")
             execute(connection, "SET LOCAL enable_seqscan = off")  # a cursor's plan would favor a quick first row
+            if has_constraints:
+                set_database_times(connection)  # the cursor is filled at the commit
             declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid, {} FROM {} {} WHERE {}"
             execute_format(connection, declare, size, table, sql.Identifier(self.dataset.name), where)
         while True:

@@ -132,7 +132,8 @@ def _return_pieces(
                 split.prefer_range_scan(connection)
                 piece_causes, is_violation = find_violations(connection, batches.dataset, table, piece.condition)
             causes += piece_causes
-        for positions in batches.iter_positions(table, sql.SQL("{} AND NOT {}").format(piece.condition, is_violation)):
+        may_return = sql.SQL("{} AND NOT {}").format(piece.condition, is_violation)
+        for positions in batches.iter_positions(table, may_return, has_constraints=True):
             _return_batch(batches, positions, skips_existing, tally)
     return list(dict.fromkeys(causes))
 

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import psycopg2
 from psycopg2 import sql
@@ -16,10 +17,13 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset, Unit
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import constraints, sealed
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key
+from tiering.stores.postgres.rows.transfer import ctid_condition
+from tiering.stores.postgres.time_settings import use_times
 
 ALL_ROWS = sql.SQL("true")
 
@@ -30,29 +34,33 @@ class WaitingRows:
 
     Attributes:
         trash_number: makes the names of the trash tables unique. Only changes need it.
+        times: the settings for a condition or an assignment that the owner has written.
     """
 
     connection: Connection
     unit: Unit
     sealed_table: str
     trash_number: int = 0
+    times: TimeSettings = TIERING_TIMES
     trash_tables: dict[str, str] = field(default_factory=dict)
     removed_counts: Counter[str] = field(default_factory=Counter)
     changed_counts: Counter[str] = field(default_factory=Counter)
 
     def count(self, dataset: Dataset, where: sql.Composable = ALL_ROWS) -> int:
         """Count a dataset's matching rows."""
-        return int(fetch_value(self.connection, sql.SQL("SELECT count(*) ") + self._from(dataset, where)))
+        return int(self._fetch(sql.SQL("SELECT count(*) ") + self._from(dataset, where))[0][0])
 
     def read(
         self, dataset: Dataset, columns: Sequence[str], where: sql.Composable, limit: int | None
     ) -> list[tuple[str | None, ...]]:
         """Read matching rows in key order, as PostgreSQL's text."""
+        select = sql.SQL("SELECT {} {} ORDER BY {} LIMIT {}")
+        order = column_list(dataset.key, dataset.name), sql.Literal(limit)
+        # The rows are selected first, because only the condition is evaluated in the owner's time zone.
+        positions = self._fetch(select.format(sql.SQL("ctid"), self._from(dataset, where), *order))
+        selected = self._from(dataset, ctid_condition([ctid for (ctid,) in positions]))
         texts = sql.SQL(", ").join(sql.SQL("{}::text").format(sql.Identifier(name)) for name in columns)
-        statement = sql.SQL("SELECT {} {} ORDER BY {} LIMIT {}").format(
-            texts, self._from(dataset, where), column_list(dataset.key, dataset.name), sql.Literal(limit)
-        )
-        return fetch(self.connection, statement)
+        return fetch(self.connection, select.format(texts, selected, *order))
 
     def remove(self, dataset: Dataset, where: sql.Composable) -> None:
         """Move matching rows and their children to the trash."""
@@ -76,7 +84,7 @@ class WaitingRows:
         # Some children may have no waiting parent already, so only an increase is refused.
         parentless_count = self._count_parentless(dataset)
         trash = self._create_trash(dataset)
-        execute_format(self.connection, "INSERT INTO {} SELECT * {}", trash, self._from(dataset, where))
+        self._execute(sql.SQL("INSERT INTO {} SELECT * {}").format(trash, self._from(dataset, where)))
         self._update(dataset, assignments, where)
         if self._count_parentless(dataset) > parentless_count:
             cause = "it would separate child rows from their parent rows"
@@ -148,10 +156,18 @@ class WaitingRows:
         update = sql.SQL("UPDATE {} SET {}").format(self._aliased(dataset), assignments)
         self.changed_counts[dataset.name] += self._write(update + self._where(dataset, where))
 
+    def _fetch(self, statement: sql.Composable) -> list[tuple[Any, ...]]:
+        with use_times(self.connection, self.times):
+            return fetch(self.connection, statement)
+
+    def _execute(self, statement: sql.Composable) -> int:
+        with use_times(self.connection, self.times):
+            return execute(self.connection, statement)
+
     def _write(self, statement: sql.Composable) -> int:
         # The seal is lifted and restored within the transaction, so no other session sees the table unsealed.
         sealed.allow_writes(self.connection, self.sealed_table)
-        count = execute(self.connection, statement)
+        count = self._execute(statement)
         partitions.block_writes(self.connection, self.sealed_table)
         return count
 

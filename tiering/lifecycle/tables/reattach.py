@@ -42,6 +42,7 @@ from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 from tiering.stores.postgres.rows.sealed import allow_writes, mark_withheld
 from tiering.stores.postgres.rows.sift import sift_rows
 from tiering.stores.postgres.rows.transfer import REFUSAL_HINT
+from tiering.stores.postgres.time_settings import database_times
 
 VALIDATED_PIECES_MAX = 128
 """Up to about 1 GiB, one statement validates a foreign key. Checking each row is far slower, but can be paced."""
@@ -264,12 +265,9 @@ def _insert_missing_rows(
            SELECT {2} FROM {3} o WHERE {4} OR NOT EXISTS (SELECT FROM {0} n WHERE {5})"""
     )
     select_list = sql.SQL(", ").join(values)
-    return execute(
-        connection,
-        statement.format(
-            identifier(target), column_list(columns), select_list, rows, sql.Literal(is_empty), _same_key(dataset)
-        ),
-    )
+    parts = identifier(target), column_list(columns), select_list, rows, sql.Literal(is_empty), _same_key(dataset)
+    with database_times(connection):
+        return execute(connection, statement.format(*parts))
 
 
 def _same_key(dataset: Dataset) -> sql.Composable:

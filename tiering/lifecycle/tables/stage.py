@@ -33,6 +33,7 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, column_list, execute, identifier
 from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
+from tiering.stores.postgres.time_settings import database_times
 from tiering.stores.progress import Progress
 
 WRITE_BYTES = 8 << 20
@@ -61,7 +62,10 @@ class Fence:
 
 @dataclass(slots=True)
 class Stage:
-    """A stage table in the pacer's database, with the columns of `like`. Without `create_table`, it is a clone."""
+    """A stage table in the pacer's database, with the columns of `like`. Without `create_table`, it is a clone.
+
+    `has_owner_checks` says that `like` may have CHECK constraints from the owner's table.
+    """
 
     table: str
     like: str
@@ -69,6 +73,7 @@ class Stage:
     pacer: WritePacer
     fence: Fence
     create_table: Callable[[Connection], None] | None = None
+    has_owner_checks: bool = False
     _stamp: object = None
     _piece_count: int = 0
     _is_held: Callable[[], bool] | None = None
@@ -128,6 +133,11 @@ class Stage:
         self._piece_count += 1
 
     @contextmanager
+    def _write_transaction(self) -> Iterator[Connection]:
+        with self.transaction() as connection, database_times(connection) if self.has_owner_checks else nullcontext():
+            yield connection
+
+    @contextmanager
     def _fenced_transaction(self, lock_timeout_ms: int | None = None) -> Iterator[Connection]:
         own_transaction = self.database.transaction("stage", str(self.unit), lock_timeout_ms=lock_timeout_ms)
         # The fence's transaction is the outer one, so its locks last until the piece has committed.
@@ -169,7 +179,7 @@ class Stage:
         progress = Progress(operation, str(self.unit), len(split.pieces))
         total_count = 0
         for piece in split.pieces:
-            with self.transaction() as connection, split.reading(connection):
+            with self._write_transaction() as connection, split.reading(connection):
                 row_count = write(connection, piece)
             progress.advance(row_count, work=1)
             total_count += row_count
@@ -180,7 +190,7 @@ class Stage:
         progress = Progress("copy", str(self.unit), len(split.pieces))
         total_count = 0
         for piece in split.pieces:
-            with self.transaction() as writer, split.transaction("read") as reader:
+            with self._write_transaction() as writer, split.transaction("read") as reader:
                 row_count, _ = pgcopy.stream_table(reader, piece.relation, writer, identifier(self.table), columns)
             progress.advance(row_count, work=1)
             total_count += row_count
@@ -192,7 +202,7 @@ class Stage:
             piece_bytes = stage_tables.limit_piece_bytes(connection, WRITE_BYTES)
         progress = Progress("load", str(self.unit), row_count)
         for _, piece in groupby(_number_pieces(batches, piece_bytes), key=lambda entry: entry[0]):
-            with self.transaction() as connection:
+            with self._write_transaction() as connection:
                 piece_batches = progress.track(batch for _, batch in piece)
                 pgcopy.write_rows(connection, identifier(self.table), columns, piece_batches)
 

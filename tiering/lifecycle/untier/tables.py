@@ -93,7 +93,8 @@ class TableUntier(UntierEffects):
         leftover = _split_leftover(stores, dataset, unit)
         fence = Fence(stores.warm, lambda ledger: require_same_copy(old_copy, takeover.lock_unit_record(ledger, unit)))
         pacer = pacer_of(stores, stores.hot, dataset)
-        stage = Stage(partitions.stage_table(unit, "back"), partitions.sealed_parent(dataset.name), unit, pacer, fence)
+        sealed_parent = partitions.sealed_parent(dataset.name)
+        stage = Stage(partitions.stage_table(unit, "back"), sealed_parent, unit, pacer, fence, has_owner_checks=True)
 
         def load() -> None:
             verify = partial(verify_returned_rows, unit, old_copy.row_count)

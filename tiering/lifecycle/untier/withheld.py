@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -18,11 +19,16 @@ from tiering.lifecycle.untier import api as untier
 from tiering.lifecycle.untier import tables as untier_tables
 from tiering.lifecycle.untier.obstacles import find_untier_obstacles
 from tiering.model import Dataset, Form, Unit
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.records import OPEN_STATES
+from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.rows import sealed
+from tiering.stores.postgres.time_settings import may_differ_in_psql
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +44,13 @@ def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | Non
     """Count the withheld rows that meet an SQL condition, and read up to `limit` of them as text. Read-only."""
     operation = "list withheld rows of"
     tables = _list_withheld_tables(stores, dataset)
+    times = _check_settings(stores, dataset, where, None) if tables else TIERING_TIMES
     count = 0
     rows: list[tuple[str | None, ...]] = []
     with stores.hot.transaction(operation, dataset.name, read_only=True) as hot, reject_bad_sql(operation, dataset):
         names = [name for name, _, _ in partitions.described_columns(hot, partitions.sealed_parent(dataset.name))]
         for unit, table in tables.items():
-            waiting = WaitingRows(hot, unit, table)
+            waiting = WaitingRows(hot, unit, table, times=times)
             count += waiting.count(dataset, sql.SQL(where))
             rows += waiting.read(dataset, names, sql.SQL(where), None if limit is None else limit - len(rows))
     arrays = {}
@@ -73,9 +80,11 @@ def change_withheld(
         tables = _list_withheld_tables(stores, dataset)
         if assignments is not None:
             reject_blocking(operation, dataset.name, find_untier_obstacles(stores, root, list(tables)))
+        times = _check_settings(stores, dataset, where, assignments) if tables else TIERING_TIMES
         for unit, table in tables.items():
             change = untier_tables.change_waiting_rows(stores, root, unit, table, action, now, actor)
             with change as (ledger, waiting), reject_bad_sql(operation, dataset):
+                waiting.times = times
                 if not (count := waiting.count(dataset, sql.SQL(where))):
                     continue
                 if reason := lock_dataset_holds(stores, ledger, root).reason_for(unit):
@@ -90,6 +99,17 @@ def change_withheld(
             trash_tables += waiting.trash_tables.values()
             units += untier.untier_units(stores, [entry], now, actor, lambda unit, total: None)
     return WithheldChange(row_count, trash_tables, units)
+
+
+def _check_settings(stores: Stores, dataset: Dataset, where: str, assignments: str | None) -> TimeSettings:
+    """Return the time zone and the date style for the owner's SQL, and warn if psql would read it differently."""
+    settings = read_sql_settings(stores.hot, stores.warm)
+    with stores.hot.transaction("list withheld rows of", dataset.name) as connection:
+        rows = f"{partitions.regclass(partitions.sealed_parent(dataset.name))} {partitions.quote_name(dataset.name)}"
+        # `day = expression` is also valid as a comparison, which converts the value as the assignment does.
+        if may_differ_in_psql(connection, f"SELECT {assignments or ''}\nFROM {rows} WHERE (\n{where}\n)", settings):
+            log.warning("%s", settings.warning)
+    return settings.used
 
 
 def _list_withheld_tables(stores: Stores, dataset: Dataset) -> dict[Unit, str]:

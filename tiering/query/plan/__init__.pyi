@@ -1,1 +1,2 @@
 from .syntax import BadQuery as BadQuery
+from .times import InexactTimes as InexactTimes

@@ -1,6 +1,6 @@
 """Find the constructs of a statement to which DuckDB gives another result than PostgreSQL. Nothing is rewritten.
 
-docs/reference/queries.md lists them. Collation and the order of NULLs are left out: they concern nearly every ORDER BY.
+docs/reference/queries.md lists them. ordering.py has those of collations and NULLs, and times.py those of dates.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from tiering.model import Column
 from tiering.query.plan.nodes import UNKNOWN, ResultField, is_null
 from tiering.query.plan.numbers import AVERAGES, EXACT_NUMBERS, INTEGERS, NumberType, StatementTypes
 from tiering.query.plan.syntax import Node, walk_tree
+from tiering.query.plan.traits import function_name, string_value
 
 INTEGER_DIVISION = "`/` does not truncate integers in DuckDB: 7 / 2 is 3.5. Write `//`, or cast an operand to `float8`."
 INEXACT_QUOTIENT = (
@@ -59,6 +60,10 @@ class DialectDifference:
         characters: if set, a regular expression that some text in `columns` must match; in any column if it is empty.
         needs_infinity: the result must have an infinity or NaN.
         padded_output: if set, the index of a result column, and a length that one of its texts must be below.
+        needs_null: one of `columns` must have a NULL.
+        collation: if set, it must sort the texts of `columns` and the `constants` otherwise than by code point.
+        is_in_both_engines: `--engine postgres` is no remedy.
+        is_refused: the statement fails instead of getting the warning.
     """
 
     warning: str
@@ -66,6 +71,11 @@ class DialectDifference:
     columns: frozenset[str] = frozenset()
     needs_infinity: bool = False
     padded_output: tuple[int, int] | None = None
+    needs_null: bool = False
+    collation: str = ""
+    constants: tuple[str, ...] = ()
+    is_in_both_engines: bool = False
+    is_refused: bool = False
 
 
 def find_differences(select: Node, text: str, columns: Iterable[Column]) -> list[DialectDifference]:
@@ -90,7 +100,7 @@ def find_padded_outputs(outputs: Sequence[ResultField], columns: Sequence[Column
 def has_misread_json_operator(select: Node) -> bool:
     """Return whether `->` or `->>` has taken a condition for its left operand, as in `ok AND props ->> 'a' = 'b'`."""
     operands = [node["lhs"] for node in walk_tree(select) if node.get("class") == "LAMBDA"]
-    operands += [child for node in walk_tree(select) if _function_name(node) == "->>" for child in node["children"][:1]]
+    operands += [child for node in walk_tree(select) if function_name(node) == "->>" for child in node["children"][:1]]
     return any(operand["type"].startswith(("CONJUNCTION", "COMPARE", "OPERATOR_NOT")) for operand in operands)
 
 
@@ -113,13 +123,13 @@ class _DialectChecker:
                 yield warning
         elif node["type"].startswith("COMPARE_"):
             yield from self._check_comparison(node)
-        elif _function_name(node) and node["children"]:
+        elif function_name(node) and node["children"]:
             yield from self._check_arithmetic(node, ancestors)
             yield from self._check_call(node)
 
     def check_data(self, node: Node, ancestors: Sequence[Node]) -> Iterator[DialectDifference]:
         """Yield the differences of everyday expressions, which only unusual data brings out."""
-        name = _function_name(node)
+        name = function_name(node)
         arguments = node.get("children", [])
         if name in _SPECIAL_CASING:
             yield from self._check_characters(arguments, _SPECIAL_CASING[name], LETTER_CASE)
@@ -147,7 +157,7 @@ class _DialectChecker:
         types = {number_type for operand in operands for number_type in self._types.of(operand)}
         if {NumberType.REAL, NumberType.NUMERIC} <= types:
             yield REAL_OPERAND
-        members = [member for operand in operands if _function_name(operand) == "row" for member in operand["children"]]
+        members = [member for operand in operands if function_name(operand) == "row" for member in operand["children"]]
         if "DISTINCT" not in node["type"] and any(map(self._may_be_null, members)):
             yield ROW_COMPARISON
 
@@ -160,7 +170,7 @@ class _DialectChecker:
         return self._has_outer_join or not columns or any(column.nullable for column in columns)
 
     def _check_arithmetic(self, node: Node, ancestors: Sequence[Node]) -> Iterator[str]:
-        name = _function_name(node)
+        name = function_name(node)
         types = [self._types.of(argument) for argument in node["children"]]
         if name == "/" and all(operand & INTEGERS for operand in types):
             yield INTEGER_DIVISION
@@ -178,8 +188,8 @@ class _DialectChecker:
             yield REAL_OPERAND
 
     def _check_call(self, node: Node) -> Iterator[str]:
-        first_text, second_text, *_ = [*map(_string_value, node["children"]), ""]
-        match _function_name(node):
+        first_text, second_text, *_ = [*map(string_value, node["children"]), ""]
+        match function_name(node):
             case "regexp_full_match" if not self._bytes.startswith(b"regexp_full_match", node["query_location"]):
                 if self._has_words(r"\bsimilar\s+to\b"):
                     yield SIMILAR_TO
@@ -210,17 +220,7 @@ def _walk_expressions(select: Node) -> Iterator[tuple[Node, tuple[Node, ...]]]:
 
 
 def _has_matching_constant(part: Any, pattern: str) -> bool:
-    return any(re.search(pattern, _string_value(node)) for node in walk_tree(part))
-
-
-def _function_name(node: Node) -> str:
-    return str(node.get("function_name", "")).lower()
-
-
-def _string_value(node: Node) -> str:
-    """Return the text of a string constant; empty for any other node."""
-    is_string = node.get("class") == "CONSTANT" and node["value"]["type"]["id"] == "VARCHAR"
-    return str(node["value"]["value"]) if is_string else ""
+    return any(re.search(pattern, string_value(node)) for node in walk_tree(part))
 
 
 def _may_be_zero(node: Node) -> bool:
@@ -228,14 +228,14 @@ def _may_be_zero(node: Node) -> bool:
         return node["value"].get("value") in (0, "0")
     if node["class"] == "CAST":
         return _may_be_zero(node["child"])
-    if _function_name(node) == "*":
+    if function_name(node) == "*":
         return any(map(_may_be_zero, node["children"]))
-    return _function_name(node) not in ("nullif", "greatest")
+    return function_name(node) not in ("nullif", "greatest")
 
 
 def _is_guarded(divisor: Node, ancestors: Sequence[Node]) -> bool:
     """Return whether a divisor is the size of a group, or a CASE around the division tests its columns."""
-    if _function_name(divisor) == "count_star" and not divisor.get("filter"):
+    if function_name(divisor) == "count_star" and not divisor.get("filter"):
         return True
     tests = [check["when_expr"] for ancestor in ancestors for check in ancestor.get("case_checks", ())]
     names = _column_names(divisor)
@@ -247,10 +247,10 @@ def _column_names(part: Any) -> set[str]:
 
 
 def _keeps_infinity(node: Node) -> bool:
-    return _function_name(node) in _KEEP_INFINITY or node.get("cast_type", {}).get("id") == "DOUBLE"
+    return function_name(node) in _KEEP_INFINITY or node.get("cast_type", {}).get("id") == "DOUBLE"
 
 
 def _drops_digits(node: Node) -> bool:
     """Return whether an expression asks for no more digits than a double has."""
     is_cast = node.get("cast_type", {}).get("id") in ("DOUBLE", "FLOAT")
-    return is_cast or _function_name(node) in ("round", "floor", "ceil", "ceiling", "trunc", "to_timestamp")
+    return is_cast or function_name(node) in ("round", "floor", "ceil", "ceiling", "trunc", "to_timestamp")

@@ -89,8 +89,12 @@ def _open_statement(
             # The server cannot see a deadlock in which a migration waits for one of our sessions, and blocks the other.
             execute(snapshot.hot, "SET LOCAL lock_timeout = '1min'")
             snapshot_id = fetch_value(snapshot.hot, "SELECT pg_export_snapshot()")
-            session = stack.enter_context(open_session(stores.hot, list_tiered_tables(stores), snapshot_id))
-            bound = bind_statement(session, statement, define_tables(stores, session, statement, aliases, options.warn))
+            datasets = list_tiered_tables(stores)
+            session = stack.enter_context(open_session(stores.hot, datasets, options.settings.used, snapshot_id))
+            tables = define_tables(stores, session, statement, aliases, options.warn)
+            bound = bind_statement(session, statement, tables, options.settings, options.user_select)
+            for warning in bound.warnings:
+                options.warn(warning)
             sources = {
                 need.name: stack.enter_context(open_source(stores, snapshot, need, options)) for need in bound.needs
             }

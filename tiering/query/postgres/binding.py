@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from tiering.lifecycle.schema import is_dropped, read_layout
 from tiering.model import Dataset
 from tiering.model.table_time import time_axis
+from tiering.model.time_settings import SqlSettings
 from tiering.query.engine import BoundFilter
 from tiering.query.plan.syntax import BadQuery
 from tiering.query.postgres.plan import Bounds, PlannedScan, enclose_bounds, find_scans, narrow_bounds
@@ -34,6 +35,7 @@ class BoundStatement:
 
     columns: Sequence[ResultColumn]
     needs: Sequence[TableNeed]
+    warnings: Sequence[str]
 
 
 def define_tables(
@@ -75,8 +77,10 @@ def _has_word(statement: str, word: str) -> bool:
     return re.search(rf"(?<!\w){re.escape(word)}(?!\w)", statement, re.IGNORECASE) is not None
 
 
-def bind_statement(session: QuerySession, statement: str, tables: Sequence[TempTable]) -> BoundStatement:
-    """Create the tables, and bind a statement to them. Raises BadQuery."""
+def bind_statement(
+    session: QuerySession, statement: str, tables: Sequence[TempTable], settings: SqlSettings, user_select: str = ""
+) -> BoundStatement:
+    """Create the tables, and bind a statement to them. QueryOptions explains the other arguments. Raises BadQuery."""
     for table in tables:
         table.create()
     try:
@@ -85,6 +89,7 @@ def bind_statement(session: QuerySession, statement: str, tables: Sequence[TempT
         for table in tables:
             table.copy_primary_key()
         columns = session.bind(statement)
+    warnings = [settings.warning] if session.may_differ_in_psql(user_select or statement, settings) else []
     renamed = {table.name: table.rename(f"tiering rows {number}") for number, table in enumerate(tables)}
     narrowed = {name: _keep_used_columns(session, table) for name, table in renamed.items()}
     with session.savepoint():
@@ -98,7 +103,7 @@ def bind_statement(session: QuerySession, statement: str, tables: Sequence[TempT
             enclosing = enclose_bounds([_evaluate_bounds(session, table, scan) for scan in scans])
             bounds = tuple(BoundFilter(column, operator, values) for (column, operator), values in enclosing.items())
             needs.append(TableNeed(name, table, bounds, any(scan.is_repeated for scan in scans)))
-    return BoundStatement(columns, needs)
+    return BoundStatement(columns, needs, warnings)
 
 
 def _keep_used_columns(session: QuerySession, table: TempTable) -> TempTable:
@@ -119,12 +124,26 @@ def _list_filter_columns(table: TempTable) -> list[str]:
     return sorted(names, key=lambda name: name != time)
 
 
+def _list_time_operands(session: QuerySession, table: TempTable) -> list[str]:
+    """Return SQL for the least and the greatest value of the time column that may be equal to an `element`."""
+    pg_type = next(column.pg_type for column in table.columns if column.name == table.dataset.time_column)
+    if session.times.is_utc or not time_axis(table.dataset).is_native:
+        return ["element"]
+    if pg_type.endswith("with time zone"):
+        return ["element::timestamptz"]  # a date means midnight in the session's time zone
+    # If the column is compared with an instant, a change of the clocks puts its values in another order.
+    margin = "CASE WHEN pg_typeof(element) = 'timestamptz'::regtype THEN interval '1 day' ELSE '0' END"
+    return [f"element::timestamp - {margin}", f"element::timestamp + {margin}"]
+
+
 def _evaluate_bounds(session: QuerySession, table: TempTable, scan: PlannedScan) -> Bounds:
     bounds: Bounds = {}
     for comparison in scan.comparisons:
         if comparison.column == table.dataset.time_column:
             axis = time_axis(table.dataset)
-            operands = session.evaluate(comparison.array, axis.operand_sql("element"))
+            operands = []
+            for operand in _list_time_operands(session, table):
+                operands += session.evaluate(comparison.array, axis.operand_sql(operand))
             for operator, limits in axis.comparison_filters(comparison.operator, operands):
                 narrow_bounds(bounds, comparison.column, operator, limits)
         elif comparison.column in _list_filter_columns(table):

@@ -28,10 +28,11 @@ def query_live_views(
     """Return the statement's result, or None if it needs temporary tables. Raises BadQuery."""
     if not any(dataset.cold_rows is ColdRows.READ for dataset in datasets):
         return None
-    with open_session(stores.hot, datasets) as session:
+    with open_session(stores.hot, datasets, options.settings.used) as session:
         tables = define_tables(stores, session, statement, {}, options.warn)
         with session.savepoint():
-            needs = bind_statement(session, statement, tables).needs
+            bound = bind_statement(session, statement, tables, options.settings)
+            needs = bound.needs
             # The views lock the tiered tables themselves, so a function that reads one would go unnoticed.
             if not needs or session.may_read_indirectly():
                 return None
@@ -51,6 +52,8 @@ def query_live_views(
                 raise
             log.info("falling back to temporary tables cause=%s", exc.cause)
             return None
+    for warning in bound.warnings:
+        options.warn(warning)
     return convert_result(texts, [column.type_oid for column in columns])
 
 

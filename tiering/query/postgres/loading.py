@@ -12,6 +12,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle.integrity import require_reconciled_read
 from tiering.lifecycle.schema import read_layout
+from tiering.model.time_settings import TIERING_SQL, SqlSettings
 from tiering.query import tables
 from tiering.query.api import MEMORY_LIMIT, open_stored_view
 from tiering.query.defaults import report_value_changes
@@ -30,13 +31,19 @@ TEMP_MB_MAX = 1024
 
 @dataclass(frozen=True, slots=True)
 class QueryOptions:
-    """The arguments that `query.api.query` has too, and the limit on the temporary tables' size on the server."""
+    """The arguments that `query.api.query` has too, and the limit on the temporary tables' size on the server.
+
+    `user_select` is for a statement that Tiering has built around a user's SQL. It is a SELECT with only that SQL, and
+    decides whether the user is warned of `settings` that differ from the database's.
+    """
 
     now: datetime | None
     warn: Callable[[str], None]
     progress: Progress = lambda *_: None
     memory_limit: str = MEMORY_LIMIT
     temp_mb_max: int = TEMP_MB_MAX
+    settings: SqlSettings = TIERING_SQL
+    user_select: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,9 +11,11 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset
+from tiering.query.plan.ordering import Collation
 from tiering.query.plan.text_types import TextType, classify_type
 from tiering.stores.postgres.connection import Postgres, fetch, identifier
 from tiering.stores.postgres.partitions import column_template, regclass
+from tiering.stores.postgres.rows.children import hot_relation
 
 _DESCENDANTS = """down (oid) AS (SELECT {} UNION SELECT inhrelid FROM pg_inherits JOIN down ON inhparent = down.oid)"""
 _RELATIONS = f"""
@@ -30,6 +32,24 @@ _RELATIONS = f"""
       AND CASE %(schema)s WHEN '' THEN pg_table_is_visible(c.oid) ELSE lower(n.nspname) = lower(%(schema)s::name) END
       AND n.nspname !~ '^(pg_|_timescaledb|information_schema$)|[.]'
     ORDER BY 1"""
+
+# to_jsonb hides that the columns for the provider and the locale differ between versions. "d" is the default collation.
+_COLLATIONS = """
+    WITH wanted (name, oid) AS (
+        SELECT '', 'pg_catalog.default'::regcollation::oid
+        UNION ALL SELECT attname::text, attcollation FROM unnest(%s::text[], %s::text[]) c (relation, name)
+                  JOIN pg_attribute ON attrelid = to_regclass(relation) AND attname = name),
+    described AS (
+        SELECT name, c.oid, collisdeterministic,
+               CASE collprovider WHEN 'd' THEN coalesce(d ->> 'datlocprovider', 'c')
+                    ELSE collprovider::text END provider,
+               CASE collprovider WHEN 'd' THEN coalesce(d ->> 'datlocale', d ->> 'daticulocale', d ->> 'datcollate')
+                    ELSE coalesce(j ->> 'colllocale', j ->> 'colliculocale', collcollate) END locale
+        FROM wanted JOIN pg_collation c USING (oid), to_jsonb(c) j,
+             (SELECT to_jsonb(pg_database) FROM pg_database WHERE datname = current_database()) database (d))
+    SELECT name, oid::regcollation::text, locale, provider = 'b' OR provider = 'c' AND locale ~ '^(C|POSIX)([.]|$)',
+           collisdeterministic, provider <> 'i' AND locale IN ('C', 'POSIX')
+    FROM described"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +116,35 @@ def text_types(database: Postgres, dataset: Dataset, columns: Sequence[str]) -> 
             (regclass(column_template(connection, dataset)), list(columns)),
         )
     return {name: kind for name, *entry in rows if (kind := classify_type(*entry))}
+
+
+def read_collations(database: Postgres, names: Mapping[Dataset, Sequence[str]]) -> list[tuple[str, Collation]]:
+    """List the collations of some columns of each dataset by column name, and the database's as DEFAULT_COLLATION."""
+    with database.transaction("describe", "collations", read_only=True) as connection:
+        tables = []
+        columns: list[str] = []
+        for dataset, column_names in names.items():
+            if column_names:
+                tables += [regclass(column_template(connection, dataset))] * len(column_names)
+                columns += column_names
+        return [(name, Collation(*facts)) for name, *facts in fetch(connection, _COLLATIONS, (tables, columns))]
+
+
+def sorts_by_code_point(database: Postgres, collation: str, texts: Collection[str]) -> bool:
+    """Return whether a collation puts these texts in the order that DuckDB does."""
+    ordered_texts = sorted(text for text in texts if "\0" not in text)
+    statement = sql.SQL("SELECT x FROM unnest({}::text[]) x ORDER BY x COLLATE {}")
+    with database.transaction("compare", "texts", read_only=True) as connection:
+        rows = fetch(connection, statement.format(sql.Literal(ordered_texts), sql.SQL(collation)))
+    return [text for (text,) in rows] == ordered_texts
+
+
+def has_rows_without_time(database: Postgres, dataset: Dataset) -> bool:
+    """Return whether the time column is NULL in a row of a dataset's hot table."""
+    with database.transaction("query", dataset.name, read_only=True) as connection:
+        statement = sql.SQL("SELECT FROM {} WHERE {} IS NULL LIMIT 1")
+        time = sql.Identifier(dataset.time_column)
+        return bool(fetch(connection, statement.format(hot_relation(connection, dataset), time)))
 
 
 def group_equal_values(database: Postgres, kind: TextType, texts: Sequence[str]) -> list[list[str]]:

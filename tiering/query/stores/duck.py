@@ -21,6 +21,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.config.proxies import exempt_own_servers, own_host
+from tiering.model.time_settings import TimeSettings
 from tiering.settings import read_ca_bundle
 from tiering.stores.ports import Bucket, S3Credentials
 
@@ -135,6 +136,38 @@ def _load_extensions(connection: duckdb.DuckDBPyConnection, extensions: Sequence
         path = str(_extension_path(name)).replace("'", "''")
         with map_errors("load extension", name):
             connection.execute(f"LOAD '{path}'")
+
+
+def set_time_zone(connection: duckdb.DuckDBPyConnection, time_zone: str) -> None:
+    """Evaluate the following statements in a time zone."""
+    with map_errors("set the time zone of", "DuckDB"):
+        connection.execute("SET TimeZone = ?", [time_zone])
+
+
+def choose_time_zone(connection: duckdb.DuckDBPyConnection, times: TimeSettings) -> str:
+    """Return PostgreSQL's time zone if DuckDB gives that name the same meaning, and otherwise UTC."""
+    if times.is_utc:
+        return "UTC"
+    try:
+        with in_time_zone(connection, times.time_zone):
+            (chosen,) = connection.execute("SELECT current_setting('TimeZone')").fetchall()[0]
+    except errors.PermanentError:
+        return "UTC"
+    # DuckDB turns 'UTC+8' into a zone east of Greenwich. In PostgreSQL that zone is in the west.
+    return times.time_zone if chosen == times.time_zone else "UTC"
+
+
+@contextmanager
+def in_time_zone(connection: duckdb.DuckDBPyConnection, time_zone: str) -> Iterator[None]:
+    """Evaluate a part of a user's statement in its time zone, and then return to UTC."""
+    if time_zone == "UTC":
+        yield
+        return
+    set_time_zone(connection, time_zone)
+    try:
+        yield
+    finally:
+        set_time_zone(connection, "UTC")
 
 
 def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:

@@ -7,7 +7,9 @@ import re
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.model.time_settings import TimeSettings
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, owner_settings
+from tiering.stores.postgres.time_settings import use_times
 
 CONDITION_HINT = "Write the condition as after WHERE in SQL. It can only read tables."
 
@@ -42,11 +44,15 @@ _PARSE = """
     SELECT current_setting('tiering.statement')"""
 
 
-def parse_condition(connection: Connection, relation: sql.Composable, alias: str, condition: str) -> tuple[str, str]:
-    """Return the SQLSTATE and the message of a condition's error, or two empty texts. It is safe in production."""
+def build_select(connection: Connection, relation: sql.Composable, alias: str, condition: str) -> str:
+    """Return a SELECT that has a condition on a relation."""
     select = sql.SQL("SELECT FROM (SELECT * FROM {}) {} WHERE ").format(relation, sql.Identifier(alias))
-    statement = f"{select.as_string(connection)}(\n{condition}\n)"
-    with owner_settings(connection):
+    return f"{select.as_string(connection)}(\n{condition}\n)"
+
+
+def parse_select(connection: Connection, statement: str, times: TimeSettings) -> tuple[str, str]:
+    """Return the SQLSTATE and the message of a SELECT's error, or two empty texts. It is safe in production."""
+    with owner_settings(connection), use_times(connection, times):
         execute(connection, "SELECT set_config('tiering.statement', %s, true)", (statement,))
         code, _, message = fetch_value(connection, _PARSE).partition(" ")
     return code, message

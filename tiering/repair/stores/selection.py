@@ -15,6 +15,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.repair import DIFFERING, EXAMPLE_ROWS, NAMED_ROWS_MAX, ExampleRow, RowState, TableDifference
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.repair.plan import TableShape
 from tiering.repair.stores.condition import CONDITION_HINT, filter_relation
@@ -22,6 +23,7 @@ from tiering.repair.stores.rows import NO_TIME, FoundRow, SelectedRow, digest_ar
 from tiering.stores.postgres.connection import Postgres, column_list, execute, fetch, identifier, owner_settings
 from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal, hot_relation
+from tiering.stores.postgres.time_settings import use_times
 from tiering.stores.postgres.times import as_timestamptz
 
 BATCH_ROWS = 1000
@@ -139,12 +141,16 @@ class RowSelection:
             same=columns_equal("e", self.shape.key, "m") if self.shape.key else False,
         )
 
-    def select_where(self, condition: str) -> None:
+    def select_where(self, condition: str, times: TimeSettings = TIERING_TIMES) -> None:
         """Select the earlier rows that satisfy a user's condition, or all if it is empty. Raises BadArgument."""
         earlier = self.work_table("earlier")
         insert = "INSERT INTO {selected} SELECT *, octet_length(ROW(e.*)::text) FROM {rows} e; ANALYZE {selected}"
         try:
-            with self.side.transaction("select from", self.shape.name) as connection, owner_settings(connection):
+            with (
+                self.side.transaction("select from", self.shape.name) as connection,
+                owner_settings(connection),
+                use_times(connection, times),
+            ):
                 rows: sql.Composable = identifier(earlier)
                 if condition:
                     rows = filter_relation(connection, earlier, self.shape.name.partition(".")[2], condition)

@@ -21,6 +21,7 @@ from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.rows.children import columns_equal
 from tiering.stores.postgres.sequences import advance_sequences
+from tiering.stores.postgres.time_settings import database_times
 
 _REFUSALS = (
     psycopg2.IntegrityError,
@@ -188,7 +189,8 @@ def _write_step(connection: Connection, batches: Sequence[RowBatch]) -> None:
     if parts := [sql.SQL(f"part_{number} AS ({{}})").format(insert) for number, insert in enumerate(inserts)]:
         statement = sql.SQL("WITH {} {}").format(sql.SQL(", ").join(parts), statement)
     bypass_guard(connection)  # it cannot search the lake, where the comparison has found no row with these keys
-    execute(connection, statement)
+    with database_times(connection):
+        execute(connection, statement)
 
 
 def _insert_statement(shape: TableShape, rows: Sequence[SelectedRow]) -> sql.Composed:
@@ -206,7 +208,8 @@ def _update_rows(connection: Connection, shape: TableShape, rows: Sequence[Selec
         columns_equal("t", shape.key, "b"),
     )
     for segments in _segment_conditions(connection, shape, rows):
-        execute_format(connection, "{} AND {}", update, segments)
+        with database_times(connection):
+            execute_format(connection, "{} AND {}", update, segments)
 
 
 def _require_only_own_writes(

@@ -15,6 +15,7 @@ from tiering.stores.postgres.connection import column_list, execute_format, iden
 from tiering.stores.postgres.conversion import LOADED_TABLE, RowConverter, map_value_errors
 from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.matching import POSITION, with_positions
+from tiering.stores.postgres.time_settings import use_times
 
 _CONVERTED_TABLE = "pg_temp.tiering_converted"
 _KEYS_TABLE = "pg_temp.tiering_converted_keys"
@@ -48,7 +49,7 @@ class BatchConversion:
         converted = identifier(_CONVERTED_TABLE)
         connection = self._connection
         pgcopy.write_rows(connection, loaded, [*old_columns, POSITION], [with_positions(batch)])
-        with map_value_errors(str(self._unit)):
+        with map_value_errors(str(self._unit)), use_times(connection, self._converter.conversion.times):
             self._insert_converted_rows()
         before = fingerprint(connection, loaded, old_columns, self._key)
         after = fingerprint(connection, converted, new_columns, self._key)

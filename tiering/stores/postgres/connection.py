@@ -15,6 +15,7 @@ from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.model.time_settings import TIERING_TIMES
 from tiering.process.waiting import wait_while
 from tiering.sql import LEDGER_VERSION
 from tiering.stores import stalls
@@ -30,8 +31,8 @@ from tiering.stores.postgres.urls import parse_url
 # Every session uses the same settings, so that text forms and hashes of values do not depend on the client,
 # the role or the database. docs/reference/servers.md says which ones stay the owner's.
 SESSION_SETTINGS = {
-    "TimeZone": "UTC",
-    "DateStyle": "ISO, YMD",
+    "TimeZone": TIERING_TIMES.time_zone,
+    "DateStyle": TIERING_TIMES.date_style,
     "IntervalStyle": "postgres",
     "extra_float_digits": "3",
     "bytea_output": "hex",
@@ -73,9 +74,17 @@ The owner's path stays in front, for its triggers and a user's SQL. A schema in 
 objects is left out, because that role could plant a function for us to call (CVE-2018-1058).
 """
 
-# Not startup options, which would hide the values that `owner_settings` needs.
+# A startup option would hide the owner's value, which `owner_settings` and time_settings.py need. These settings are
+# therefore changed after the login.
+STARTUP_SETTINGS = {name: value for name, value in SESSION_SETTINGS.items() if name not in ("TimeZone", "DateStyle")}
+# DateStyle is reset first, because psycopg2 has already changed it if it was not ISO.
+REPLACE_OWNER_TIMES = f"""set_config('tiering.owner_zone', current_setting('TimeZone'), false),
+                          set_config('tiering.owner_date_style', set_config('DateStyle', NULL, false), false),
+                          set_config('TimeZone', '{TIERING_TIMES.time_zone}', false),
+                          set_config('DateStyle', '{TIERING_TIMES.date_style}', false)"""
 _AFTER_LOGIN = f"""SELECT set_config('tiering.owner_path', current_setting('search_path'), false),
-                          set_config('tiering.owner_currency', current_setting('lc_monetary'), false);
+                          set_config('tiering.owner_currency', current_setting('lc_monetary'), false),
+                          {REPLACE_OWNER_TIMES};
                    SET lc_monetary = 'C'; {EXTEND_SEARCH_PATH}"""
 
 KEEPALIVES = {"keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
@@ -230,7 +239,7 @@ class Postgres:
         defaults = {"connect_timeout": 5, "application_name": "tiering", **KEEPALIVES}
         version = {"tiering.ledger_version": str(LEDGER_VERSION)}  # see refuse_older_program in ledger_2.sql
         parameters = defaults | parse_url(self.url, self.name)
-        connection = open_session(parameters, SESSION_SETTINGS | version, self._track_session, _AFTER_LOGIN)
+        connection = open_session(parameters, STARTUP_SETTINGS | version, self._track_session, _AFTER_LOGIN)
         connection.fence = self.fence
         return connection
 

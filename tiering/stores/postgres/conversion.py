@@ -14,10 +14,12 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Column, Dataset, Kind
 from tiering.model.migration import ChangeKind, Conversion, ValueChange
+from tiering.model.time_settings import SqlSettings, TimeSettings
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
 from tiering.stores.postgres.matching import POSITION, mentions_name
 from tiering.stores.postgres.rows.sealed import allow_writes
+from tiering.stores.postgres.time_settings import may_differ_in_psql, use_times
 
 LOADED_TABLE = "pg_temp.tiering_unconverted"
 PREVIEW_ROWS = 5
@@ -95,15 +97,24 @@ class RowConverter:
         statement = "CREATE TEMP TABLE {} ({}) ON COMMIT {}"
         execute_format(connection, statement, LOADED_TABLE, sql.SQL(", ").join(parts), sql.SQL(on_commit))
 
+    def may_differ_in_psql(self, connection: Connection, database_times: TimeSettings) -> bool:
+        """Return whether an expression may give other values under the database's time zone and date style."""
+        self.create_loaded_table(connection)
+        settings = SqlSettings(self.conversion.times, database_times)
+        selects = [self._select_trial(column).as_string(connection) for column in self.targets]
+        return any(may_differ_in_psql(connection, select, settings) for select in selects)
+
+    def _select_trial(self, column: Column) -> sql.Composed:
+        statement = sql.SQL("SELECT FROM (SELECT {} FROM {}) moved WHERE {} IS NULL")
+        return statement.format(self._inputs(self.text_changes), identifier(LOADED_TABLE), self._output(column))
+
     def validate(self, connection: Connection, dataset_name: str) -> None:
         """Have PostgreSQL check the expressions. As in any UPDATE, it refuses aggregates and sets."""
         self.create_loaded_table(connection)
         for column in self.targets:
-            statement = "SELECT FROM (SELECT {} FROM {}) moved WHERE {} IS NULL"
             try:
-                execute_format(
-                    connection, statement, self._inputs(self.text_changes), LOADED_TABLE, self._output(column)
-                )
+                with use_times(connection, self.conversion.times):
+                    execute(connection, self._select_trial(column))
             except (psycopg2.DataError, psycopg2.ProgrammingError, psycopg2.NotSupportedError) as exc:
                 names = ", ".join(c.name for c in self.columns if c.field_id not in self.conversion.retyped.values())
                 cause = f"{column.name} cannot be computed: {exc.diag.message_primary}"
@@ -119,7 +130,7 @@ class RowConverter:
             self._inputs(text_ids),
             relation,
         )
-        with map_value_errors(stage):
+        with map_value_errors(stage), use_times(connection, self.conversion.times):
             return execute(connection, statement)
 
     def select_outer_row(self, columns: Sequence[Column], text_ids: Collection[int]) -> sql.Composed:
@@ -154,7 +165,8 @@ class RowConverter:
                 sql.Literal(PREVIEW_ROWS),
             )
             try:
-                values += [ConvertedValue(*row) for row in fetch(connection, statement)]
+                with use_times(connection, self.conversion.times):
+                    values += [ConvertedValue(*row) for row in fetch(connection, statement)]
             except (psycopg2.DataError, psycopg2.ProgrammingError) as exc:
                 hint = f"Give --set another expression for {column.name}."
                 raise errors.BadArgument("convert", dataset.name, str(exc.diag.message_primary), hint) from exc
@@ -174,7 +186,8 @@ class RowConverter:
         elif self.targets:
             names = column_list([column.name for column in self.targets])
             values = self.select_outer_row(self.targets, ())
-            execute_format(connection, "UPDATE {} SET ({}) = ({})", table, names, values)
+            with use_times(connection, self.conversion.times):
+                execute_format(connection, "UPDATE {} SET ({}) = ({})", table, names, values)
         if is_fenced:
             partitions.block_writes(connection, table)
         execute_format(connection, "COMMENT ON TABLE {} IS {}", table, sql.Literal(comment))

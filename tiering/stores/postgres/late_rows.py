@@ -20,6 +20,7 @@ from tiering.stores.postgres.connection import column_list, execute, execute_for
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.transfer import copy_rows_back
+from tiering.stores.postgres.time_settings import database_times
 
 _ENABLED = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
 BEFORE_INSERT_ROW = 0b111
@@ -55,7 +56,11 @@ def extract_late_rows(connection: Connection, table: str, unit: Unit, dataset: D
         "SELECT set_config('lock_timeout', (setting::integer / 2 + 1)::text, true) FROM pg_settings WHERE name = %s"
     )
     execute(connection, set_timeout, ("deadlock_timeout",))
-    with without_triggers(connection, late_table), _without_wal(connection, late_table, table):
+    with (
+        without_triggers(connection, late_table),
+        _without_wal(connection, late_table, table),
+        database_times(connection),
+    ):
         count = execute(
             connection,
             sql.SQL(
@@ -104,7 +109,7 @@ def return_rows(
         sql.SQL("false") if dataset.append_only else sql.SQL(" AND ").join(key_matches),
     )
     partitions.lock_table(connection, late_table, "SHARE ROW EXCLUSIVE")
-    with without_triggers(connection, late_table), _without_wal(connection, late_table):
+    with without_triggers(connection, late_table), _without_wal(connection, late_table), database_times(connection):
         return execute(connection, statement)
 
 

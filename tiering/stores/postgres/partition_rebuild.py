@@ -22,6 +22,7 @@ from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import execute, execute_format
 from tiering.stores.postgres.partition_record import COMPRESSION, INDEX_METHOD, POLICY_CLAUSES, STORAGE, fetch_about
 from tiering.stores.postgres.partitions import quote_name, regclass
+from tiering.stores.postgres.time_settings import database_times
 
 log = logging.getLogger(__name__)
 
@@ -208,7 +209,8 @@ class PartitionRebuild:
             if name in old_names.values():  # another column has taken an old name
                 old_names.setdefault(name, f"tiering_f{field_id}")
         _rename_columns(connection, table, old_names)
-        self._try_each(connection, self.definition.statements_of(*phases))
+        with database_times(connection):  # adding a CHECK constraint evaluates it
+            self._try_each(connection, self.definition.statements_of(*phases))
         _rename_columns(connection, table, {old: new for new, old in old_names.items()})
 
     def _try_each(self, connection: Connection, statements: Iterable[str]) -> None:

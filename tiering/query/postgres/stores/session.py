@@ -22,6 +22,7 @@ from psycopg2.extensions import new_type, register_type
 
 from tiering import errors
 from tiering.model import Dataset
+from tiering.model.time_settings import SqlSettings, TimeSettings
 from tiering.query.plan.syntax import BadQuery
 from tiering.stores.postgres.connection import (
     Postgres,
@@ -33,6 +34,7 @@ from tiering.stores.postgres.connection import (
     owner_settings,
 )
 from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.time_settings import FIXED_TEXT, create_fixed_text_function, may_differ_in_psql, use_times
 
 RESULT_VIEW = "pg_temp.tiering_result"
 ROWS_PER_FETCH = 10_000
@@ -42,6 +44,8 @@ _ONE_SELECT = "Write one SELECT in PostgreSQL's SQL. It can read tables, but no 
 _FINAL_SEMICOLON = re.compile(r""";\s*(--[^\n'"$]*(\n\s*|\Z))*\Z""")
 _SERVER_ERRORS = ("08", "28", "40", "42501", "53", "55", "57", "58", "XX")
 """The SQLSTATEs that are not the statement's fault."""
+_TYPES_WITHOUT_TIMES = (16, 17, 20, 21, 23, 25, 114, 700, 701, 1043, 1700, 2950, 3802)
+"""The OIDs of the common types whose text is the same under any settings: boolean, bytea, numbers, text and JSON."""
 
 
 class NeedsPrimaryKey(BadQuery):
@@ -58,10 +62,11 @@ class ResultColumn:
 
 @dataclass(frozen=True, slots=True)
 class QuerySession:
-    """An open transaction in the hot database. `datasets` are all tiered tables."""
+    """An open transaction in the hot database. `datasets` are all tiered tables, and `times` is for the statement."""
 
     connection: Connection
     datasets: Sequence[Dataset]
+    times: TimeSettings
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -74,10 +79,15 @@ class QuerySession:
                 execute(self.connection, "ROLLBACK TO undone; RELEASE undone")
 
     @contextmanager
-    def read_only(self) -> Iterator[None]:
+    def read_only(self, times: TimeSettings | None = None) -> Iterator[None]:
         """Enclose everything that may evaluate a part of the statement, which planning does too."""
-        with self.savepoint(), _map_statement_errors(), owner_settings(self.connection):
+        with self.savepoint(), self._statement_settings(times or self.times):
             execute(self.connection, "SET TRANSACTION READ ONLY")
+            yield
+
+    @contextmanager
+    def _statement_settings(self, times: TimeSettings) -> Iterator[None]:
+        with _map_statement_errors(), owner_settings(self.connection), use_times(self.connection, times):
             yield
 
     def bind(self, statement: str, *, reads_live_views: bool = False) -> list[ResultColumn]:
@@ -104,13 +114,18 @@ class QuerySession:
             for name, column in zip(names, columns, strict=True)
         ]
         rows = f"(\n{_FINAL_SEMICOLON.sub('', statement)}\n) result ({', '.join(names)})"
-        with _map_statement_errors(), owner_settings(self.connection):
+        with self._statement_settings(self.times):
             execute(self.connection, f"CREATE VIEW {RESULT_VIEW} AS SELECT {', '.join(values)} FROM {rows}")
         return columns
 
+    def may_differ_in_psql(self, statement: str, settings: SqlSettings) -> bool:
+        """Return whether the database's own settings could change a statement's result. Its tables must exist."""
+        with _map_statement_errors():
+            return may_differ_in_psql(self.connection, _FINAL_SEMICOLON.sub("", statement), settings)
+
     def explain(self) -> dict[str, Any]:
         """Return the plan in which the indexes take as many conditions as they can."""
-        with self.read_only():
+        with self.read_only(self.times.with_iso_output):  # `evaluate` reads the plan's constants back
             execute(self.connection, "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_nestloop = off")
             plan = fetch_value(self.connection, f"EXPLAIN (FORMAT JSON, COSTS off) TABLE {RESULT_VIEW}")
             self.require_complete()
@@ -127,12 +142,17 @@ class QuerySession:
         return [value for (value,) in rows]
 
     def run(self, columns: Sequence[ResultColumn], *, reads_live_views: bool = False) -> pa.Table:
-        """Run the bound statement, and return its rows as PostgreSQL's text. Raises BadQuery."""
+        """Run the bound statement, and return its rows as PostgreSQL's text, with times in UTC. Raises BadQuery."""
         schema = pa.schema([(column.name, pa.string()) for column in columns])
+        values = [f"c{number}" for number in range(len(columns))]
+        if not self.times.prints_like_tiering:
+            for number, column in enumerate(columns):
+                if column.type_oid not in _TYPES_WITHOUT_TIMES:
+                    values[number] = f"{FIXED_TEXT}({values[number]})"
         batches = []
         with self.read_only(), self.connection.cursor() as cursor, ThreadPoolExecutor(1) as thread:
             register_type(new_type(tuple(column.type_oid for column in columns), "TEXT", lambda text, _: text), cursor)
-            cursor.execute(f"DECLARE result NO SCROLL CURSOR FOR TABLE {RESULT_VIEW}")
+            cursor.execute(f"DECLARE result NO SCROLL CURSOR FOR SELECT {', '.join(values)} FROM {RESULT_VIEW}")
             row_count = 4
             while True:
                 try:  # the driver defers signals while it waits
@@ -204,7 +224,9 @@ class QuerySession:
 
 
 @contextmanager
-def open_session(database: Postgres, datasets: Sequence[Dataset], snapshot_id: str = "") -> Iterator[QuerySession]:
+def open_session(
+    database: Postgres, datasets: Sequence[Dataset], times: TimeSettings, snapshot_id: str = ""
+) -> Iterator[QuerySession]:
     """Open a session, optionally in an exported snapshot. Its temporary tables end with it."""
     with closing(database.connect("query")) as connection, map_errors("query", "SQL"):
         connection.set_session(isolation_level="REPEATABLE READ")
@@ -215,7 +237,9 @@ def open_session(database: Postgres, datasets: Sequence[Dataset], snapshot_id: s
         if fetch_value(connection, "SELECT current_setting('transaction_read_only')::boolean"):
             hint = "Connect to the primary. The default engine of `tiering query` needs no temporary tables."
             raise errors.StoreUnavailable("query", "SQL", "a read-only session cannot create temporary tables", hint)
-        yield QuerySession(connection, datasets)
+        if not times.prints_like_tiering:
+            create_fixed_text_function(connection)
+        yield QuerySession(connection, datasets, times)
 
 
 def is_cancellation(error: errors.TieringError) -> bool:

@@ -156,7 +156,7 @@ def open_copy_stream(
         TieringError: psycopg2's or libpq's error, mapped.
     """
     with map_errors(operation, subject):
-        prepare_session(connection)
+        prepare_session(connection, keeps_times=not is_out)
         text = statement.as_string(connection)
     stream = CopyStream(connection, operation, subject)
     with map_errors(operation, subject), watch_copy(connection):
@@ -168,9 +168,14 @@ def open_copy_stream(
                 connection.close()
 
 
-def prepare_session(connection: Connection) -> None:
-    """Fix the settings that affect the text form of values: exact, in UTC, and the same on every server."""
+def prepare_session(connection: Connection, *, keeps_times: bool = False) -> None:
+    """Fix the settings that affect the text form of values: exact, in UTC, and the same on every server.
+
+    `keeps_times` is for writing binary rows. Only the table's constraints then depend on the time zone.
+    """
     settings = {name: SESSION_SETTINGS[name] for name in _TEXT_SETTINGS} | {"lc_monetary": "C"}
+    if keeps_times:
+        del settings["TimeZone"], settings["DateStyle"]
     calls = [sql.SQL("set_config({}, {}, false)").format(sql.Literal(k), sql.Literal(v)) for k, v in settings.items()]
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("SELECT {}").format(sql.SQL(", ").join(calls)))

@@ -15,6 +15,7 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows.catalog import COLUMN_NAMES
 from tiering.stores.postgres.rows.children import columns_equal
+from tiering.stores.postgres.time_settings import database_times
 
 CASCADE = "c"
 SET_NULL = "n"
@@ -71,7 +72,9 @@ def outgoing_keys(connection: Connection, table: str) -> list[OutgoingKey]:
 def has_match(connection: Connection, dataset: Dataset, table: str, condition: sql.Composable) -> bool:
     """Return whether a row of one of a dataset's tables meets a condition."""
     statement = sql.SQL("SELECT EXISTS (SELECT FROM {} {} WHERE {})")
-    return bool(fetch_value(connection, statement.format(identifier(table), sql.Identifier(dataset.name), condition)))
+    select = statement.format(identifier(table), sql.Identifier(dataset.name), condition)
+    with database_times(connection):
+        return bool(fetch_value(connection, select))
 
 
 def is_superseded(dataset: Dataset) -> sql.Composable:
@@ -88,7 +91,8 @@ def find_violations(
 ) -> tuple[list[str], sql.Composable]:
     """Return the causes for which the hot table is certain to refuse rows of a piece, and their condition.
 
-    This only saves trying those rows one by one. It does not cover unique indexes and triggers.
+    This only saves trying those rows one by one. It does not cover unique indexes and triggers. Evaluate the
+    condition under `database_times`.
     """
     hot_table = dataset.hot_table
     alias = dataset.name

@@ -12,6 +12,7 @@ from tiering.model import Dataset
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch_value, identifier
 from tiering.stores.postgres.rows.constraints import find_violations
+from tiering.stores.postgres.time_settings import database_times
 
 _POSITIONS_PER_PAGE = 2048
 """More rows than a page of any block size can hold."""
@@ -35,7 +36,12 @@ def sift_rows(
     select = sql.SQL("SELECT {} FROM {} {} WHERE {} AND ").format(
         columns, identifier(table), sql.Identifier(dataset.name), piece
     )
-    execute_format(connection, "INSERT INTO {} {}", refused_table, select + violation_condition)
+
+    def set_aside(rows: sql.Composable) -> None:
+        with database_times(connection):
+            execute_format(connection, "INSERT INTO {} {}", refused_table, rows)
+
+    set_aside(select + violation_condition)
 
     # A deferred constraint would fail only at the commit, where no savepoint can isolate the row.
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
@@ -55,7 +61,7 @@ def sift_rows(
             if (middle := (begin + end) // 2) > begin:
                 ranges += [(middle, end), (begin, middle)]
             else:
-                execute_format(connection, "INSERT INTO {} {}", refused_table, rows)
+                set_aside(rows)
                 causes = list(dict.fromkeys([*causes, str(exc.diag.message_primary)]))
         execute(connection, "RELEASE sift")
     return count, causes

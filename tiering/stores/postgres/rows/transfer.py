@@ -7,6 +7,7 @@ has each row once, and a concurrent UPDATE or DELETE either precedes the move or
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 import psycopg2
@@ -20,6 +21,7 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key, hot_columns, join_ancestors
+from tiering.stores.postgres.time_settings import database_times
 
 REFUSAL_HINT = "Relax the constraint, or restore a missing referenced row, or change the row that took a unique value."
 
@@ -237,8 +239,11 @@ def move_rows_back(
 
     # A deferred constraint must fail in this statement and not at the commit, so that it is reported as a refusal.
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tiering.moving = 'on'")
+    # A migration's cast was confirmed in UTC (table_facts.py), so it must not be repeated in another time zone.
+    has_casts = any(part.casts for part in members)
     try:
-        [(mismatches, count)] = fetch(connection, statement)
+        with nullcontext() if has_casts else database_times(connection):
+            [(mismatches, count)] = fetch(connection, statement)
     except (psycopg2.IntegrityError, psycopg2.errors.RaiseException) as exc:
         # The detail quotes values. It would reach the ledger and the logs, where no erasure can follow it.
         is_shown = exc.diag.constraint_name and not any(part.dataset.subject for part in members)

@@ -1,0 +1,76 @@
+"""The time zone and the date style with which PostgreSQL reads SQL, and which of them apply to a user's statement."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+_UTC_NAMES = frozenset({"utc", "uct", "gmt", "gmt0", "gmt+0", "gmt-0", "greenwich", "universal", "zulu"})
+SWITCH_HINT = "To use the database's settings from now on, run `tiering install --sql-settings database`."
+
+
+@dataclass(frozen=True, slots=True)
+class TimeSettings:
+    """PostgreSQL's settings `TimeZone` and `DateStyle`, as `SHOW` prints them."""
+
+    time_zone: str
+    date_style: str
+
+    def __str__(self) -> str:
+        return f"the time zone {self.time_zone} and the date style '{self.date_style}'"
+
+    @property
+    def is_utc(self) -> bool:
+        """Whether the time zone is UTC, under any of its names."""
+        return self.time_zone.lower().removeprefix("etc/") in _UTC_NAMES
+
+    @property
+    def prints_iso(self) -> bool:
+        """Whether dates are printed as in `2024-03-01`."""
+        return self.date_style.startswith("ISO")
+
+    @property
+    def prints_like_tiering(self) -> bool:
+        """Whether every date and time has the same text as in Tiering's own sessions and files."""
+        return self.is_utc and self.prints_iso
+
+    @property
+    def with_iso_output(self) -> TimeSettings:
+        """The same settings, except that dates are printed in the ISO format, which any session reads correctly."""
+        return TimeSettings(self.time_zone, f"ISO,{self.date_style.partition(',')[2]}")
+
+
+TIERING_TIMES = TimeSettings("UTC", "ISO, YMD")
+"""The settings of Tiering's own statements and formats. Releases up to 0.7 also used them for a user's SQL."""
+
+
+@dataclass(frozen=True, slots=True)
+class SqlSettings:
+    """The settings that are `used` for a user's SQL, and those that a new session gets in the hot `database`.
+
+    The two differ in an installation that has kept UTC.
+    """
+
+    used: TimeSettings
+    database: TimeSettings
+
+    @property
+    def has_other_zone(self) -> bool:
+        """Whether psql would read the SQL in another time zone."""
+        return self.used.time_zone != self.database.time_zone and not (self.used.is_utc and self.database.is_utc)
+
+    @property
+    def has_other_style(self) -> bool:
+        """Whether psql would read or print dates in another style."""
+        return self.used.date_style != self.database.date_style
+
+    @property
+    def warning(self) -> str:
+        """The warning for a statement on which the difference can have an effect."""
+        return (
+            f"This installation evaluates SQL with {self.used}, but the database has {self.database}. "
+            f"This statement may therefore mean something else in psql. {SWITCH_HINT}"
+        )
+
+
+TIERING_SQL = SqlSettings(TIERING_TIMES, TIERING_TIMES)
+"""The settings for a statement that Tiering has written itself."""

@@ -1,0 +1,92 @@
+"""Collect the reasons why DuckDB's answer may differ from psql's, and check which apply to the fetched rows."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from tiering.model import Kind
+from tiering.model.time_settings import SqlSettings
+from tiering.query.engine import DatasetScan
+from tiering.query.export.spool import ResultSpool
+from tiering.query.kinds import TableScan
+from tiering.query.plan.dialect import DialectDifference
+from tiering.query.plan.ordering import Collation, find_order_differences
+from tiering.query.plan.syntax import Node
+from tiering.query.plan.times import UNKNOWN_ZONE, find_style_differences, may_depend_on_zone
+from tiering.query.plan.traits import StatementValues
+from tiering.query.stores import catalog
+from tiering.query.views import DatasetView
+from tiering.stores.opening import Stores
+
+COMPARED_TEXTS_MAX = 10_000
+"""The most distinct texts that PostgreSQL sorts to show that a collation makes no difference. More cause a warning."""
+
+
+def find_time_differences(
+    select: Node, scans: Sequence[DatasetScan], settings: SqlSettings, time_zone: str
+) -> list[DialectDifference]:
+    """List the differences that the time zone and the date style cause. DuckDB runs the statement in `time_zone`."""
+    values = StatementValues(select, [column for scan in scans for column in scan.visible_columns])
+    differences = list(find_style_differences(select, values, settings.database))
+    has_unknown_zone = time_zone == "UTC" and not settings.used.is_utc
+    if (has_unknown_zone or settings.has_other_zone) and may_depend_on_zone(select, values):
+        if has_unknown_zone:
+            differences.append(DialectDifference(UNKNOWN_ZONE.format(settings.used.time_zone)))
+        else:
+            differences.append(DialectDifference(settings.warning, is_in_both_engines=True))
+    return differences
+
+
+def find_sort_differences(
+    stores: Stores, select: Node, scans: Sequence[DatasetScan], text_names: Sequence[str]
+) -> list[DialectDifference]:
+    """List the differences in the order of text and of NULLs. `text_names` are the columns of domains over text."""
+    table_scans = [scan for scan in scans if isinstance(scan, TableScan)]
+    if scans and not table_scans:
+        return []  # PostgreSQL has no answer for documents that could differ
+    collations: dict[str, list[Collation]] = defaultdict(list)
+    used_names = {
+        scan.dataset: [c.name for c in scan.visible_columns if c.kind is Kind.TEXT or c.name in text_names]
+        for scan in table_scans
+    }
+    for name, collation in catalog.read_collations(stores.hot, used_names):
+        collations[name].append(collation)
+    values = StatementValues(select, [column for scan in scans for column in scan.visible_columns], text_names)
+    return list(find_order_differences(select, values, dict(collations)))
+
+
+def affects_data(
+    stores: Stores, difference: DialectDifference, views: Sequence[DatasetView], result: pa.Table | ResultSpool
+) -> bool:
+    """Return whether the fetched rows or the result have what a difference needs to take effect."""
+    if difference.characters:
+        return any(view.has_text(difference.characters, difference.columns) for view in views)
+    if difference.needs_null:
+        return any(_has_null(stores, view, difference.columns) for view in views)
+    if difference.collation:
+        texts = set(difference.constants)
+        for view in views:
+            texts.update(view.list_texts(difference.columns, COMPARED_TEXTS_MAX + 1))
+        return len(texts) > COMPARED_TEXTS_MAX or not catalog.sorts_by_code_point(
+            stores.hot, difference.collation, texts
+        )
+    if difference.padded_output:
+        index, length = difference.padded_output
+        outputs = (text for batch in result.to_batches() for text in batch[index].drop_null().unique().to_pylist())
+        return any(len(str(text)) < length for text in outputs)
+    if difference.needs_infinity:
+        columns = (column for batch in result.to_batches() for column in batch.columns)
+        floats = (column for column in columns if pa.types.is_floating(column.type))
+        return any(not np.isfinite(column.drop_null().to_numpy()).all() for column in floats)
+    return True
+
+
+def _has_null(stores: Stores, view: DatasetView, names: frozenset[str]) -> bool:
+    scan = view.scan
+    # A search for the newest rows has not fetched those without a time. They never leave the hot table.
+    may_have_missed_rows = bool(scan.newest) and scan.dataset.time_column in names and isinstance(scan, TableScan)
+    return view.has_null(names) or (may_have_missed_rows and catalog.has_rows_without_time(stores.hot, scan.dataset))

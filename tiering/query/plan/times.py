@@ -1,0 +1,84 @@
+"""Find out whether the time zone or the date style can affect a statement that DuckDB runs.
+
+DuckDB follows a time zone as PostgreSQL does. It has no date style, and always reads and prints the year first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from tiering.model import Kind
+from tiering.model.time_settings import TimeSettings
+from tiering.query.plan.dialect import DialectDifference
+from tiering.query.plan.syntax import BadQuery, Node
+from tiering.query.plan.traits import (
+    CAST_TRAITS,
+    DATED,
+    LOCAL_NOW,
+    PICKING_FUNCTIONS,
+    YEAR_NOT_FIRST,
+    StatementValues,
+    Trait,
+    function_name,
+    list_expressions,
+    list_operands,
+)
+
+DATE_ORDER = (
+    "DuckDB reads a date such as '05/03/24' as the year 5, whatever the database's date style is. "
+    "Write the date as '2024-03-05', or read it with `strptime(text, '%d/%m/%y')`."
+)
+DATE_OUTPUT = "DuckDB turns a date into a text such as '2024-03-05', although the database has the date style '{}'."
+STORED_TIMES = "DuckDB reads the times inside the column {} in UTC and with the year first, but the database has {}."
+UNKNOWN_ZONE = (
+    "DuckDB does not know the database's time zone, {}, so it uses UTC. "
+    "Give the database a time zone that has a name, such as Asia/Shanghai."
+)
+
+_ZONE_FREE_FUNCTIONS = re.compile(rf"count|epoch(_[mun]s)?|isfinite|{PICKING_FUNCTIONS.pattern}")
+_TEXT_FUNCTIONS = re.compile(r"\|\||concat(_ws)?|string_agg|format")
+_TYPES_WITH_TIMES = re.compile(r"timestamp.*\[\]|date\[\]|(date|ts|tstz)(multi)?range.*")
+
+
+class InexactTimes(BadQuery):
+    """DuckDB would read a statement's dates or times wrongly, and the caller needs an exact answer."""
+
+
+def find_style_differences(select: Node, values: StatementValues, times: TimeSettings) -> Iterator[DialectDifference]:
+    """Yield a difference for each place where PostgreSQL would apply a setting that DuckDB does not."""
+    for node in list_expressions(select):
+        operands = values.unite(list_operands(node))
+        target = CAST_TRAITS.get(node.get("cast_type", {}).get("id", ""), Trait.NONE)
+        if Trait.YEAR_NOT_FIRST in operands.traits and (target | operands.traits) & DATED:
+            yield DialectDifference(DATE_ORDER)
+        elif target & DATED and Trait.TEXT in operands.traits:
+            yield DialectDifference(DATE_ORDER, YEAR_NOT_FIRST, frozenset(column.name for column in operands.columns))
+
+        makes_text = target is Trait.TEXT or _TEXT_FUNCTIONS.fullmatch(function_name(node))
+        if makes_text and operands.traits & DATED and not times.prints_iso:
+            yield DialectDifference(DATE_OUTPUT.format(times.date_style))
+        for column in () if times.prints_like_tiering else operands.columns:
+            if column.kind is Kind.EXACT_TEXT and _TYPES_WITH_TIMES.fullmatch(column.pg_type):
+                yield DialectDifference(STORED_TIMES.format(column.name, times))
+
+
+def may_depend_on_zone(select: Node, values: StatementValues) -> bool:
+    """Return whether a statement reads the local time, or converts between an instant and a date, a time or a text."""
+    return any(_needs_zone(node, values) for node in list_expressions(select))
+
+
+def _needs_zone(node: Node, values: StatementValues) -> bool:
+    name = function_name(node)
+    if LOCAL_NOW.fullmatch(name or ".".join(node.get("column_names", ())).lower()):
+        return True
+    if name in ("make_timestamptz", "age"):
+        return True
+    traits = values.unite(list_operands(node)).traits
+    is_local = bool(traits & (Trait.WALL_CLOCK | Trait.WITHOUT_OFFSET | Trait.TEXT))
+    if node["class"] == "CAST":
+        becomes_instant = CAST_TRAITS.get(node["cast_type"]["id"]) is Trait.INSTANT
+        return is_local if becomes_instant else Trait.INSTANT in traits
+    if name == "timezone":  # AT TIME ZONE names its own zone
+        return False
+    return Trait.INSTANT in traits and (is_local or bool(name and not _ZONE_FREE_FUNCTIONS.fullmatch(name)))

@@ -1,0 +1,284 @@
+"""Estimate what the values of an expression can be: text, times or NULL, and from which columns they come.
+
+ordering.py and times.py use this to decide which warnings a statement needs. Scopes are ignored: a name has the traits
+of every column and alias that is called so. That can cause a needless warning, but not a missing one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import Flag, auto
+
+from tiering.model import Column, Kind
+from tiering.query.plan.syntax import Node, walk_tree
+
+
+class Trait(Flag):
+    """Something that may be true of an expression's values."""
+
+    NONE = 0
+    TEXT = auto()
+    INSTANT = auto()
+    """A `timestamptz`."""
+    WALL_CLOCK = auto()
+    """A `date` or a `timestamp`."""
+    LITERAL = auto()
+    """A quoted constant, which takes the type that its context needs."""
+    WITHOUT_OFFSET = auto()
+    """A literal such as '2024-03-01 08:00'."""
+    YEAR_NOT_FIRST = auto()
+    """A literal such as '05/03/24'."""
+    COMPUTED = auto()
+    """The value is not one that is stored in a column."""
+    NEW_NULL = auto()
+    """The value can be NULL although no column is."""
+
+
+DATED = Trait.INSTANT | Trait.WALL_CLOCK
+YEAR_NOT_FIRST = r"^\s*\d{1,2}[-/\\ ]\d{1,2}[-/\\ ]\d"
+_WITHOUT_OFFSET = re.compile(r"\s*\d+[-/]\d+[-/]\d+([ T][\d:.]+)?\s*")
+
+_KIND_TRAITS = {
+    Kind.TEXT: Trait.TEXT,
+    Kind.TIMESTAMPTZ: Trait.INSTANT,
+    Kind.TIMESTAMP: Trait.WALL_CLOCK,
+    Kind.DATE: Trait.WALL_CLOCK,
+}
+CAST_TRAITS = {
+    "VARCHAR": Trait.TEXT,
+    "TIMESTAMP WITH TIME ZONE": Trait.INSTANT,
+    "TIME WITH TIME ZONE": Trait.INSTANT,
+    "TIMESTAMP": Trait.WALL_CLOCK,
+    "DATE": Trait.WALL_CLOCK,
+}
+LOCAL_NOW = re.compile(r"today|current_(date|time|localtime(stamp)?)|get_current_time|localtime(stamp)?")
+"""The functions and keywords that return the present date or time in the session's time zone."""
+_FUNCTION_TRAITS = (
+    (re.compile(r"now|(get_)?current_timestamp|transaction_timestamp|to_timestamp|make_timestamptz"), Trait.INSTANT),
+    (re.compile(rf"make_(date|timestamp)|date|{LOCAL_NOW.pattern}"), Trait.WALL_CLOCK),
+    (re.compile(r"timezone|(try_)?strptime"), DATED),
+    (
+        re.compile(
+            r"\|\||->>|concat(_ws)?|lower|upper|left|right|substr(ing)?|[lr]?trim|[lr]pad|replace|reverse|repeat|format"
+            r"|translate|split_part|string_(agg|split)|regexp_(replace|extract)|json_extract_string|strftime|\w+name"
+        ),
+        Trait.TEXT,
+    ),
+)
+PICKING_FUNCTIONS = re.compile(
+    r"(arg_?)?(min|max)|(min|max)_by|greatest|least|nullif|first|last|(first|last|nth|any)_value|lag|lead|mode"
+    r"|row|list|list_value|array_agg|unnest|median|quantile_disc"
+)
+"""The functions that return some of their arguments unchanged."""
+_DATE_ARITHMETIC = ("+", "-", "date_trunc", "time_bucket")
+_NEVER_NULL = re.compile(r"count(_star)?|row_number|(dense_)?rank|ntile|now")
+_NULL_ONLY_FOR_NULL = re.compile(
+    r"[-+*/%]|//|\|\||min|max|sum|avg|abs|round|floor|ceil|length|lower|upper|left|right|substr(ing)?|greatest|least"
+    r"|date_trunc|date_part|time_bucket|strftime|timezone|epoch|to_\w+|trunc|date|year|month|day|hour|concat"
+)
+_PADDED_SIDES = {"LEFT": ("right",), "RIGHT": ("left",), "OUTER": ("left", "right"), "FULL": ("left", "right")}
+_DIGITS_FORMAT = re.compile(r"(%[YmdHMS]|[-: ])*")
+"""A format of `strftime` whose results every collation sorts alike."""
+
+
+@dataclass(frozen=True, slots=True)
+class Values:
+    """The traits of an expression, and the tables' columns from which it is computed."""
+
+    traits: Trait = Trait.NONE
+    columns: frozenset[Column] = frozenset()
+
+    def __or__(self, other: Values) -> Values:
+        return Values(self.traits | other.traits, self.columns | other.columns)
+
+
+class StatementValues:
+    """The columns and aliases of one statement. `text_names` are further columns that DuckDB compares as text."""
+
+    def __init__(self, select: Node, columns: Iterable[Column], text_names: Iterable[str] = ()) -> None:
+        self._by_name: dict[str, Values] = defaultdict(Values)
+        self._aliases: dict[str, list[Node]] = defaultdict(list)
+        self._by_node: dict[int, Values] = {}
+        text_names = set(text_names)
+        for column in columns:
+            traits = Trait.TEXT if column.name in text_names else _KIND_TRAITS.get(column.kind, Trait.NONE)
+            self._by_name[column.name.lower()] |= Values(traits, frozenset({column}))
+        self._all_columns = Values()
+        for values in self._by_name.values():
+            self._all_columns |= values
+        for node in walk_tree(select):
+            self._note_names(node)
+        self._complete_tables = _find_complete_tables(select)
+
+    def _note_names(self, node: Node) -> None:
+        if "class" in node and node["alias"]:
+            self._aliases[node["alias"].lower()].append(node)
+        names = node.get("column_name_alias") or node.get("aliases") or []
+        query = (node.get("subquery") or node.get("query") or {}).get("node")
+        if "setop_type" in node:  # the left side names the columns of the right side
+            query = node["right"]
+            names = [item["alias"] or item.get("column_names", [""])[-1] for item in _first_items(node)]
+        for items in list_select_lists(query) if query and names else ():
+            for name, item in zip(names, items, strict=False):
+                self._aliases[name.lower()].append(item)
+
+    def unite(self, nodes: Iterable[Node]) -> Values:
+        """Return what any of these expressions can be."""
+        values = Values()
+        for node in nodes:
+            values |= self.of(node)
+        return values
+
+    def of(self, node: Node) -> Values:
+        """Return what an expression can be."""
+        if id(node) not in self._by_node:
+            self._by_node[id(node)] = self._of_expression(node)
+        return self._by_node[id(node)]
+
+    def _of_expression(self, node: Node) -> Values:
+        match node["class"]:
+            case "CONSTANT":
+                return Values(_constant_traits(node))
+            case "COLUMN_REF":
+                *qualifiers, name = map(str.lower, node["column_names"])
+                is_complete = self._complete_tables is None or ".".join(qualifiers) in self._complete_tables
+                return self._of_name(name) | Values(Trait.NONE if is_complete else Trait.NEW_NULL)
+            case "STAR" | "POSITIONAL_REFERENCE":
+                return self._all_columns | Values(Trait.NONE if self._complete_tables is None else Trait.NEW_NULL)
+            case "CAST":
+                child = self.of(node["child"])
+                traits = CAST_TRAITS.get(node["cast_type"]["id"], Trait.NONE) | Trait.COMPUTED
+                traits |= Trait.NEW_NULL if node["try_cast"] else child.traits & Trait.NEW_NULL
+                return Values(traits, child.columns)
+            case "CASE":
+                return self.unite(list_operands(node))
+            case "OPERATOR" if node["type"] == "OPERATOR_COALESCE":
+                values = self.unite(node["children"])
+                last = self.of(node["children"][-1])
+                is_never_null = not last.columns and Trait.NEW_NULL not in last.traits
+                return Values(values.traits & ~Trait.NEW_NULL | Trait.COMPUTED) if is_never_null else values
+            case "OPERATOR" if node["type"] == "ARRAY_EXTRACT":
+                return self.unite(node["children"]) | Values(Trait.NEW_NULL | Trait.COMPUTED)
+            case "SUBQUERY" if node["subquery_type"] == "SCALAR":
+                return self.unite(_first_outputs(node)) | Values(Trait.NEW_NULL)
+            case "FUNCTION" | "WINDOW":
+                return self._of_call(node)
+        operands = self.unite(list_operands(node))
+        return Values(Trait.COMPUTED | operands.traits & Trait.NEW_NULL, operands.columns)
+
+    def _of_name(self, name: str) -> Values:
+        if name not in self._by_name and name not in self._aliases:
+            return Values(_function_traits(name) or Trait.NEW_NULL)  # a keyword such as CURRENT_DATE, or from VALUES
+        # The aliases are taken out first, because one may refer to its own name, as in `sum(x) AS x`.
+        for node in self._aliases.pop(name, ()):
+            self._by_name[name] = self._by_name[name] | self._of_expression(node)
+        return self._by_name[name]
+
+    def _of_call(self, node: Node) -> Values:
+        name = function_name(node)
+        if _NEVER_NULL.fullmatch(name):
+            return Values(_function_traits(name) | Trait.COMPUTED)
+        arguments = self.unite(list_operands(node))
+        traits = arguments.traits
+        if not PICKING_FUNCTIONS.fullmatch(name):
+            traits &= Trait.NEW_NULL | DATED if name in _DATE_ARITHMETIC else Trait.NEW_NULL
+            traits |= _function_traits(name) | Trait.COMPUTED
+        if name == "strftime" and _DIGITS_FORMAT.fullmatch("".join(map(string_value, node["children"])) or "?"):
+            traits &= ~Trait.TEXT
+        # A filter or a window's frame can leave an aggregate without rows.
+        may_lack_rows = node.get("filter") or node.get("filter_expr") or "EXPR" in node.get("end", "")
+        if may_lack_rows or not _NULL_ONLY_FOR_NULL.fullmatch(name):
+            traits |= Trait.NEW_NULL
+        return Values(traits, arguments.columns)
+
+
+def _find_complete_tables(select: Node) -> set[str] | None:
+    """Return the aliases of the tables to which no outer join or ROLLUP adds rows of NULLs. None means all tables."""
+    parts = list(walk_tree(select))
+    if any(len(node.get("group_sets", ())) > 1 for node in parts):
+        return set()
+    padded_sides = [node[side] for node in parts for side in _PADDED_SIDES.get(node.get("join_type", ""), ())]
+    if not padded_sides:
+        return None
+    cte_names = {entry["key"].lower() for node in parts for entry in node.get("cte_map", {}).get("map", ())}
+    tables = [node for node in parts if node.get("type") == "BASE_TABLE"]
+    incomplete_tables = [table for table in tables if table["table_name"].lower() in cte_names]
+    incomplete_tables += [node for node in walk_tree(padded_sides) if node.get("type") in ("BASE_TABLE", "SUBQUERY")]
+    return set(map(_table_alias, tables)) - set(map(_table_alias, incomplete_tables))
+
+
+def _table_alias(table: Node) -> str:
+    return str(table["alias"] or table.get("table_name", "")).lower()
+
+
+def list_expressions(select: Node) -> list[Node]:
+    """List every expression of a statement that is not a constant."""
+    return [node for node in walk_tree(select) if node.get("class") not in (None, "CONSTANT")]
+
+
+def list_operands(node: Node) -> list[Node]:
+    """List the expressions that a node compares, computes with or chooses from."""
+    if node["class"] == "CASE":
+        return [*(check["then_expr"] for check in node["case_checks"]), node["else_expr"]]
+    if node["class"] == "SUBQUERY":
+        return [node["child"], *_first_outputs(node)] if node["subquery_type"] == "ANY" else []
+    keys = ("child", "left", "right", "input", "lower", "upper")
+    operands = [*node.get("children", ()), *(node[key] for key in keys if key in node)]
+    if function_name(node) in ("mode", "quantile_disc"):  # WITHIN GROUP gives them their argument
+        operands += [order["expression"] for order in node.get("order_bys", {}).get("orders", ())]
+    return operands
+
+
+def list_select_lists(query: Node) -> list[Sequence[Node]]:
+    """List the select list of a query, or those of all sides of a set operation."""
+    select_lists = []
+    pending = [query]
+    while pending:
+        part = pending.pop()
+        if "select_list" in part:
+            select_lists.append(part["select_list"])
+        else:
+            pending += [part[side] for side in ("right", "left") if side in part]
+    return select_lists
+
+
+def _first_items(query: Node) -> Sequence[Node]:
+    while "left" in query:
+        query = query["left"]
+    items: Sequence[Node] = query.get("select_list", ())
+    return items
+
+
+def _first_outputs(subquery: Node) -> list[Node]:
+    return [items[0] for items in list_select_lists(subquery["subquery"]["node"])]
+
+
+def function_name(node: Node) -> str:
+    """Return the name of a call in lower case; empty for any other node."""
+    return str(node.get("function_name", "")).lower()
+
+
+def string_value(node: Node) -> str:
+    """Return the text of a string constant; empty for any other node."""
+    is_string = node.get("class") == "CONSTANT" and node["value"]["type"]["id"] == "VARCHAR"
+    return str(node["value"]["value"]) if is_string else ""
+
+
+def _function_traits(name: str) -> Trait:
+    return next((traits for pattern, traits in _FUNCTION_TRAITS if pattern.fullmatch(name)), Trait.NONE)
+
+
+def _constant_traits(node: Node) -> Trait:
+    if node["value"]["is_null"]:
+        return Trait.NEW_NULL
+    if node["value"]["type"]["id"] != "VARCHAR":
+        return Trait.NONE
+    traits = Trait.LITERAL
+    if _WITHOUT_OFFSET.fullmatch(string_value(node)):
+        traits |= Trait.WITHOUT_OFFSET
+    if re.search(YEAR_NOT_FIRST, string_value(node)):
+        traits |= Trait.YEAR_NOT_FIRST
+    return traits
