@@ -1,13 +1,14 @@
 """Fetch only the rows from a cutoff on, for a statement that needs a dataset's newest rows (plan/newest.py).
 
-A cutoff is a guess, and is made outside the statement's snapshot. The answer relies only on `has_enough_rows`, which
-counts the fetched rows after late ones have replaced their older versions. If they are too few, an earlier one follows.
+A cutoff is a guess, and is made outside the statement's snapshot. The answer relies only on `count_newest_rows`, which
+counts the fetched rows after late ones have replaced their older versions. If they are too few, fetching.py searches
+for an earlier cutoff.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -21,7 +22,6 @@ from tiering.policy.spans import EPOCH, LATEST
 from tiering.query import summaries
 from tiering.query.engine import BoundFilter, DatasetScan
 from tiering.query.kinds import TableScan
-from tiering.query.plan.newest import NewestNeed
 from tiering.query.replicas import open_replica
 from tiering.query.stores import duck
 from tiering.stores.opening import Stores
@@ -31,54 +31,74 @@ from tiering.stores.postgres.rows.children import hot_relation
 log = logging.getLogger(__name__)
 
 GROWTH = 8
-"""Each attempt reads this many times the units of the one before, so that a search through all repeats little."""
+"""Each cutoff is this many times as many units back as the one before."""
+SEARCHED_SHARE_MAX = 2 / 3
+"""A cutoff that keeps more than this share of the moved rows saves too little to pay for its search."""
 
 
-def iter_attempts(stores: Stores, scan: DatasetScan, may_use_replica: bool) -> Iterator[DatasetScan]:
-    """Yield the scan with ever earlier cutoffs as its last bound, and at last without one."""
-    if scan.newest:
-        for cutoff in _iter_cutoffs(stores, scan, scan.newest, may_use_replica):
-            if cutoff > scan.begin and scan.overlaps(cutoff, None):
-                operator, values = time_axis(scan.dataset).range_filters(cutoff, LATEST)[0]
-                yield replace(scan, bounds=(*scan.bounds, BoundFilter(scan.dataset.time_column, operator, values)))
-    yield replace(scan, newest=None)
+def list_cutoffs(stores: Stores, scan: DatasetScan, may_use_replica: bool) -> list[datetime]:
+    """List a time within the hot tier, the end of the moved units, and then the starts of ever more of them."""
+    need = scan.newest
+    if need is None:
+        return []
+    records = stores.ledger.units(scan.dataset.name, fingerprints=False)
+    records = [record for record in records if record.tier is not Tier.EXPIRED and record.row_count]
+    records = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
+    records.sort(key=lambda record: record.unit.begin, reverse=True)
+    cutoffs = []
+    if need.others_begin:
+        records = [record for record in records if record.unit.end <= need.others_begin]
+    elif isinstance(scan, TableScan) and not scan.summary:
+        guess = _guess_cutoff(stores, scan, max(part.count for part in need.parts), may_use_replica)
+        if guess and (not records or guess > records[0].unit.end):
+            cutoffs.append(guess)
+    if records:
+        cutoffs.append(records[0].unit.end)
+    rows_max = SEARCHED_SHARE_MAX * sum(record.row_count for record in records)
+    count = 1
+    while count < len(records) and sum(record.row_count for record in records[:count]) <= rows_max:
+        cutoffs.append(records[count - 1].unit.begin)
+        count *= GROWTH
+    return [cutoff for cutoff in cutoffs if cutoff > scan.begin and scan.overlaps(cutoff, None)]
 
 
-def has_enough_rows(engine: duck.Connection, scan: DatasetScan) -> bool:
-    """Return whether the fetched rows of an attempt prove that no earlier row can change the answer."""
+def cut_scan(scan: DatasetScan, cutoff: datetime | None, end: datetime | None = None) -> DatasetScan:
+    """Return a scan of the rows from a cutoff on, and before `end`. Without a cutoff, it has all rows."""
+    if cutoff is None:
+        return replace(scan, newest=None)
+    return replace(scan, bounds=(*scan.bounds, *_range_bounds(scan, cutoff, end)))
+
+
+def _range_bounds(scan: DatasetScan, cutoff: datetime, end: datetime | None) -> list[BoundFilter]:
+    filters = time_axis(scan.dataset).range_filters(cutoff, end or LATEST)
+    return [BoundFilter(scan.dataset.time_column, *limit) for limit in (filters if end else filters[:1])]
+
+
+def count_newest_rows(
+    engine: duck.Connection, scan: DatasetScan, cutoff: datetime, end: datetime | None = None
+) -> list[int]:
+    """Count the rows of a `cut_scan` that was just fetched, for each part of its need, up to what that part needs."""
+    bounds = _range_bounds(scan, cutoff, end)
+    condition = " AND ".join(f"instant {bound.operator} ?" for bound in bounds)
+    parameters = [value for bound in bounds for value in scan.parameters_of(bound)]
+    counts = []
     for part in scan.newest.parts if scan.newest else ():
         times = f"({duck.query_text(engine, part.times)})"
         if scan.summary:
             times += f" UNION ALL {summaries.select_latest_times(scan)}"
-        statement = f"SELECT count(*) FROM (FROM ({times}) AS times (instant) WHERE instant >= ? LIMIT {part.count:d})"
+        statement = f"SELECT count(*) FROM (FROM ({times}) AS times (instant) WHERE {condition} LIMIT {part.count:d})"
         try:
-            with duck.map_errors("read", scan.dataset.name):
-                (count,) = engine.execute(statement, scan.bounds[-1].values).fetchall()[0]
+            with duck.in_time_zone(engine, scan.time_zone), duck.map_errors("read", scan.dataset.name):
+                counts.append(engine.execute(statement, parameters).fetchall()[0][0])
         except errors.PermanentError:
-            return False  # running the statement reports the error, with its hint
-        if count < part.count:
-            return False
-    return True
+            counts.append(0)  # running the statement reports the error, with its hint
+    return counts
 
 
-def _iter_cutoffs(stores: Stores, scan: DatasetScan, need: NewestNeed, may_use_replica: bool) -> Iterator[datetime]:
-    """Yield a time within the hot tier, the end of the moved units, and then the starts of ever more of them."""
-    records = stores.ledger.units(scan.dataset.name, fingerprints=False)
-    units = [record.unit for record in records if record.tier is not Tier.EXPIRED and record.row_count]
-    units = [unit for unit in units if scan.overlaps(unit.begin, unit.end)]
-    units.sort(key=lambda unit: unit.begin, reverse=True)
-    if need.others_begin:
-        units = [unit for unit in units if unit.end <= need.others_begin]
-    elif isinstance(scan, TableScan) and not scan.summary:
-        guess = _guess_cutoff(stores, scan, max(part.count for part in need.parts), may_use_replica)
-        if guess and (not units or guess > units[0].end):
-            yield guess
-    if units:
-        yield units[0].end
-    count = 1
-    while count < len(units):
-        yield units[count - 1].begin
-        count *= GROWTH
+def are_enough(scan: DatasetScan, counts: Sequence[int]) -> bool:
+    """Return whether so many rows from a cutoff on prove that no earlier row can change the answer."""
+    parts = scan.newest.parts if scan.newest else ()
+    return all(count >= part.count for part, count in zip(parts, counts, strict=True))
 
 
 def _guess_cutoff(stores: Stores, scan: DatasetScan, count: int, may_use_replica: bool) -> datetime | None:

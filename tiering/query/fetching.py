@@ -8,12 +8,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, partial
+from itertools import pairwise
+from operator import add
 from typing import TypeVar
 
 from tiering import errors
 from tiering.lifecycle.integrity import require_reconciled_read
 from tiering.query import tables
-from tiering.query.cutoffs import has_enough_rows, iter_attempts
+from tiering.query.cutoffs import are_enough, count_newest_rows, cut_scan, list_cutoffs
 from tiering.query.defaults import report_value_changes
 from tiering.query.engine import DatasetScan, Progress, single_threaded
 from tiering.query.kinds import TableScan
@@ -39,20 +41,46 @@ def fetch_scans(
 ) -> list[DatasetScan]:
     """Make the rows of each scan available as a view, count the accesses, and return the scans with their cutoffs."""
     scans = [replace(scan, warn=cache(scan.warn)) for scan in scans]  # a repeated fetch would repeat its warnings
-    attempts = [iter_attempts(stores, scan, may_use_replica) for scan in scans]
-    current = [next(attempt) for attempt in attempts]
+    fetch = partial(_fetch_once, engine, stores, progress=progress, may_use_replica=may_use_replica)
+    candidates = [list_cutoffs(stores, scan, may_use_replica) for scan in scans]
+    cutoffs = [times[0] if times else None for times in candidates]
     while True:
         # All tables are read again, because the answer must come from one snapshot.
-        begins = _fetch_once(engine, stores, current, progress, may_use_replica)
-        short_positions = [position for position, scan in enumerate(current) if not has_enough_rows(engine, scan)]
-        if not short_positions:
+        current = list(map(cut_scan, scans, cutoffs))
+        begins = fetch(current)
+        short_counts = {}
+        for position, (scan, cutoff) in enumerate(zip(scans, cutoffs, strict=True)):
+            if cutoff and not are_enough(scan, counts := count_newest_rows(engine, scan, cutoff)):
+                short_counts[position] = counts
+        if not short_counts:
             break
-        for position in short_positions:
-            current[position] = next(attempts[position])
+        for position, counts in short_counts.items():
+            cutoffs[position] = _search_cutoff(engine, fetch, scans[position], candidates[position], counts)
+            candidates[position] = []  # if rows are deleted after the search, the next fetch reads everything
     for scan in current:
         if scan.dataset.is_tiered:
             count_access(stores, scan, begins[scan.dataset.name])
     return current
+
+
+def _search_cutoff(
+    engine: duck.Connection,
+    fetch: Callable[[Sequence[DatasetScan]], object],
+    scan: DatasetScan,
+    candidates: Sequence[datetime],
+    counts: Sequence[int],
+) -> datetime | None:
+    """Return the first candidate with enough rows, given the `counts` from the first one on; None if there is none.
+
+    Each step reads only this dataset, and only the range that it adds. A search that finds nothing has therefore read
+    no row twice, and the whole query costs at most about twice as much as one without a cutoff.
+    """
+    for end, cutoff in pairwise(candidates):
+        fetch([cut_scan(scan, cutoff, end)])
+        counts = list(map(add, counts, count_newest_rows(engine, scan, cutoff, end)))
+        if are_enough(scan, counts):
+            return cutoff
+    return None
 
 
 def _fetch_once(
