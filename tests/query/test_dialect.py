@@ -53,7 +53,7 @@ def test_tpch_is_answered_as_by_postgresql(site):
     assert warned == {"q1", "q8", "q14", "q17", "q22"}, "those with a quotient or an average of decimals"
 
 
-def test_every_difference_but_collation_and_null_order_has_a_warning(site):
+def test_every_difference_has_a_warning(site):
     queries = DASHBOARD.queries()
     comparison, warned = compare(site, queries)
     assert set(comparison.failed) == {
@@ -65,7 +65,9 @@ def test_every_difference_but_collation_and_null_order_has_a_warning(site):
         "group_by_key",
     }
     assert all("--engine postgres" in error for error in comparison.failed.values())
-    assert warned == {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast", "rollup"}
+    dialect_names = {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast", "rollup"}
+    assert warned == {*dialect_names, "top_amounts"}
+    assert set(comparison.different) <= warned
     with_explicit_order = {
         "top_amounts": queries["top_amounts"].replace("DESC", "DESC NULLS FIRST"),
         "by_city": queries["by_city"].replace("ORDER BY 1", 'ORDER BY city COLLATE "C"'),

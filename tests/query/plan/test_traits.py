@@ -37,6 +37,8 @@ def classify(differences):
         "SELECT count(u.n) AS c FROM t LEFT JOIN t u ON true ORDER BY c DESC": None,
         "FROM t a LEFT JOIN t b ON true ORDER BY a.id DESC": None,
         "FROM (SELECT b.id FROM t a LEFT JOIN t b ON false) s ORDER BY s.id DESC": ALWAYS,
+        "FROM (SELECT count(b.id) AS c FROM t a LEFT JOIN t b ON false) ORDER BY c DESC": None,
+        "FROM t LEFT JOIN (SELECT count(*) AS c FROM t) s ON false ORDER BY c DESC": ALWAYS,
         "FROM t ORDER BY n + 1 DESC": IF_DATA,
         "SELECT id, sum(n) AS n FROM t GROUP BY 1 ORDER BY 2 DESC": IF_DATA,
         "SELECT * FROM t ORDER BY 2 DESC": IF_DATA,

@@ -79,6 +79,7 @@ _NULL_ONLY_FOR_NULL = re.compile(
     r"[-+*/%]|//|\|\||min|max|sum|avg|abs|round|floor|ceil|length|lower|upper|left|right|substr(ing)?|greatest|least"
     r"|date_trunc|date_part|time_bucket|strftime|timezone|epoch|to_\w+|trunc|date|year|month|day|hour|concat"
 )
+_SOURCE_TYPES = ("BASE_TABLE", "SUBQUERY", "TABLE_FUNCTION")
 _PADDED_SIDES = {"LEFT": ("right",), "RIGHT": ("left",), "OUTER": ("left", "right"), "FULL": ("left", "right")}
 _DIGITS_FORMAT = re.compile(r"(%[YmdHMS]|[-: ])*")
 """A format of `strftime` whose results every collation sorts alike."""
@@ -111,7 +112,7 @@ class StatementValues:
             self._all_columns |= values
         for node in walk_tree(select):
             self._note_names(node)
-        self._complete_tables = _find_complete_tables(select)
+        self._padding = _find_padding(select)
 
     def _note_names(self, node: Node) -> None:
         if "class" in node and node["alias"]:
@@ -144,10 +145,14 @@ class StatementValues:
                 return Values(_constant_traits(node))
             case "COLUMN_REF":
                 *qualifiers, name = map(str.lower, node["column_names"])
-                is_complete = self._complete_tables is None or ".".join(qualifiers) in self._complete_tables
-                return self._of_name(name) | Values(Trait.NONE if is_complete else Trait.NEW_NULL)
+                values = self._of_name(name)
+                if self._padding and ".".join(qualifiers) not in self._padding.complete_tables:
+                    # A name that comes from no column, such as that of a count, is NULL only if its subquery is padded.
+                    is_padded = bool(values.columns) or self._padding.pads_subqueries
+                    return values | Values(Trait.NEW_NULL if is_padded else Trait.NONE)
+                return values
             case "STAR" | "POSITIONAL_REFERENCE":
-                return self._all_columns | Values(Trait.NONE if self._complete_tables is None else Trait.NEW_NULL)
+                return self._all_columns | Values(Trait.NEW_NULL if self._padding else Trait.NONE)
             case "CAST":
                 child = self.of(node["child"])
                 traits = CAST_TRAITS.get(node["cast_type"]["id"], Trait.NONE) | Trait.COMPUTED
@@ -195,19 +200,36 @@ class StatementValues:
         return Values(traits, arguments.columns)
 
 
-def _find_complete_tables(select: Node) -> set[str] | None:
-    """Return the aliases of the tables to which no outer join or ROLLUP adds rows of NULLs. None means all tables."""
+@dataclass(frozen=True, slots=True)
+class _Padding:
+    """Where an outer join or a ROLLUP adds rows in which the columns are NULL.
+
+    Attributes:
+        complete_tables: the aliases of the tables that get no such rows.
+        pads_subqueries: a subquery or a CTE gets such rows, so even its counts can be NULL.
+    """
+
+    complete_tables: set[str]
+    pads_subqueries: bool
+
+
+def _find_padding(select: Node) -> _Padding | None:
     parts = list(walk_tree(select))
     if any(len(node.get("group_sets", ())) > 1 for node in parts):
-        return set()
+        return _Padding(set(), pads_subqueries=True)
     padded_sides = [node[side] for node in parts for side in _PADDED_SIDES.get(node.get("join_type", ""), ())]
     if not padded_sides:
         return None
     cte_names = {entry["key"].lower() for node in parts for entry in node.get("cte_map", {}).get("map", ())}
-    tables = [node for node in parts if node.get("type") == "BASE_TABLE"]
-    incomplete_tables = [table for table in tables if table["table_name"].lower() in cte_names]
-    incomplete_tables += [node for node in walk_tree(padded_sides) if node.get("type") in ("BASE_TABLE", "SUBQUERY")]
-    return set(map(_table_alias, tables)) - set(map(_table_alias, incomplete_tables))
+
+    def is_table(node: Node) -> bool:
+        return node.get("type") == "BASE_TABLE" and node["table_name"].lower() not in cte_names
+
+    sources = [node for node in parts if node.get("type") in _SOURCE_TYPES and "class" not in node]
+    padded_ids = set(map(id, walk_tree(padded_sides)))
+    incomplete_aliases = {_table_alias(node) for node in sources if id(node) in padded_ids or not is_table(node)}
+    pads_subqueries = any(id(node) in padded_ids and not is_table(node) for node in sources)
+    return _Padding(set(map(_table_alias, sources)) - incomplete_aliases, pads_subqueries)
 
 
 def _table_alias(table: Node) -> str:
