@@ -83,6 +83,7 @@ from .stores.mongo.staging import ABORT_COMMAND as ABORT_COMMAND
 from .stores.mongo.staging import read_restore_phase as read_restore_phase
 from .stores.postgres.archiving import read_archiving_status as read_archiving_status
 from .stores.postgres.base_backup import receive_payloads as receive_payloads
+from .stores.postgres.collations import find_collation_changes as find_collation_changes
 from .stores.postgres.dump_programs import dump_definitions as dump_definitions
 from .stores.postgres.dump_restore import SCRATCH_HINT as SCRATCH_HINT
 from .stores.postgres.dump_snapshot import find_omitted as find_omitted

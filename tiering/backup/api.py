@@ -371,11 +371,22 @@ def describe_archives(
             if not backups.is_logical:
                 # This raises if `latest` is ambiguous, and the cause becomes the archive's problem.
                 timelines.choose(None)
-            latest_at = backups.window().ends
+            latest_at = _find_latest_recoverable(catalogue, backups, entries)
         except errors.TieringError as exc:
             problem = exc.cause
         states.append(ArchiveState(store, source, timelines, latest_at, problem, clusters))
     return states
+
+
+def _find_latest_recoverable(catalogue: Catalogue, backups: StoreBackups, entries: list[CatalogueEntry]) -> datetime:
+    """Return the latest time that a source's recoverable backups reach; raise NotFound if it has none."""
+    source_key = (backups.store, backups.source)
+    own_entries = [entry for entry in entries if (entry.backup.store, entry.backup.source) == source_key]
+    if all(entry.is_recoverable for entry in own_entries):
+        return backups.window().ends
+    recoverable = catalogue.for_reports()
+    recoverable.usable_entries(*source_key)  # raises the problem of the newest backup
+    return backups_of(recoverable, *source_key, backups.scratch_dir).window().ends
 
 
 def find_log_gaps(

@@ -5,6 +5,7 @@ UPLOADED record does, which is written last. Objects without such a record are l
 
     catalogue/<store>/<source>/<backup id>/UPLOADED                     the serialised `Backup`
     catalogue/<store>/<source>/<backup id>/<STATE>-<UTC time>           one check: VERIFIED, PROVEN or FAILED
+    catalogue/<store>/<source>/<backup id>/UNRESTORED.<UTC time>        a failed test restore; see `plan/doubts.py`
     catalogue/<store>/<source>/<backup id>/CAVEATS                      a PROVEN record names what it did not compare
     catalogue/<store>/<source>/<backup id>/REMOVED                      the backup has expired and is hidden
     log/<store>/<source>/<incarnation>/<timeline>/<begins>-<ends>       one WAL or oplog range
@@ -33,7 +34,9 @@ from typing import Any
 
 from tiering.backup.coverage import RELIST_SECONDS, ArchiveCoverage, RangeRun, Rewind
 from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
+from tiering.backup.plan.doubts import assume_bad, find_suspects
 from tiering.backup.plan.source_inventory import list_not_compared
+from tiering.backup.plan.timelines import NEVER
 from tiering.backup.record_index import INDEXED_MIN, read_index
 from tiering.backup.records import (
     RECORDS_PREFIX,
@@ -45,7 +48,7 @@ from tiering.backup.records import (
 )
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import open_vault
-from tiering.backup.verdicts import find_shortage, is_inconclusive
+from tiering.backup.verdicts import find_shortage, is_inconclusive, puts_in_doubt
 from tiering.errors import (
     AlreadyExists,
     CorruptCopy,
@@ -79,6 +82,8 @@ Progress = Callable[[int, str], None]
 
 REMOVED = "REMOVED"
 _CAVEATS = "CAVEATS"
+_UNRESTORED = "UNRESTORED."
+"""The name has no dash, so that earlier releases, which would take it for an unknown state, ignore the record."""
 _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
 # Of two checks with the same timestamp, the one with the higher rank counts as the later.
@@ -86,6 +91,7 @@ _RANKS = {BackupState.VERIFIED: 0, BackupState.PROVEN: 1, BackupState.FAILED: 2}
 _READERS = 16
 _LARGE_RECORD_BYTES = 256 << 10
 _HINT = "`tiering backups` lists the backups."
+_SUSPECTED = "it has had no test restore, and may have the same fault as {}, whose test restore failed"
 _KEY_MISSING = (
     "passing over %s of %s, encrypted with a key that is not in TIERING_BACKUP_KEY; see docs/runbooks/lost-key.md"
 )
@@ -106,7 +112,12 @@ class CheckRecord:
 
 @dataclass(frozen=True, slots=True)
 class ListedBackup:
-    """A backup as described by the names of its records, before any of them is read."""
+    """A backup as described by the names of its records, before any of them is read.
+
+    Attributes:
+        failed_test_restore: the record of its last test restore, if that failed for a reason other than damage.
+        suspected_from: as in `CatalogueEntry`.
+    """
 
     store: StoreName
     source: str
@@ -116,6 +127,13 @@ class ListedBackup:
     records: tuple[CheckRecord, ...]
     record_bytes: int
     has_caveats: bool = False
+    failed_test_restore: CheckRecord | None = None
+    suspected_from: str = ""
+
+    @property
+    def is_recoverable(self) -> bool:
+        """As in `CatalogueEntry`."""
+        return self.state is not BackupState.FAILED and not (self.failed_test_restore or self.suspected_from)
 
     @property
     def state(self) -> BackupState:
@@ -155,6 +173,7 @@ class Catalogue:
         expires_after: how long a lease lasts after its last renewal.
         awaits_expiry: before a lease is refused, wait to see whether its holder is alive (`lease.hold_lease`).
         relist_seconds: how often periodic work lists a whole archive.
+        assumes_bad: see `for_reports`.
     """
 
     vault: Vault
@@ -162,6 +181,7 @@ class Catalogue:
     awaits_expiry: bool = False
     lease_wait_max: timedelta = WAIT_MAX
     relist_seconds: float = RELIST_SECONDS
+    assumes_bad: bool = field(default=False, kw_only=True)
     _coverage: dict[str, ArchiveCoverage] = field(default_factory=dict, init=False, repr=False, compare=False)
     _held: dict[tuple[StoreName, str], BackupLease] = field(default_factory=dict, init=False, repr=False, compare=False)
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -170,6 +190,12 @@ class Catalogue:
     def for_one_check(self) -> Catalogue:
         """Return the same catalogue on `Vault.for_one_check`."""
         catalogue = replace(self, vault=self.vault.for_one_check())
+        catalogue._read.update(self._read)
+        return catalogue
+
+    def for_reports(self) -> Catalogue:
+        """Return the same catalogue, in which every backup that does not count as recoverable is read as FAILED."""
+        catalogue = replace(self, assumes_bad=True)
         catalogue._read.update(self._read)
         return catalogue
 
@@ -192,24 +218,41 @@ class Catalogue:
     def record_check(self, backup: Backup, state: BackupState, now: datetime) -> Iterator[dict[str, object]]:
         """Run a check, and record `state` with the details that the body fills in, or FAILED if the body raises.
 
-        Nothing is recorded for errors that do not show the backup to be bad (`verdicts.py`).
+        An error that does not show the backup to be bad (`verdicts.py`) leaves its state as it is. If the check was a
+        test restore, the backup still stops counting as recoverable.
         """
         started_at = time.monotonic()
         details = dict[str, object]()
         try:
             yield details
+        except OSError as exc:  # such as a scratch directory that is missing or full
+            if state is BackupState.PROVEN:
+                self._record_failed_test_restore(backup, now + timedelta(seconds=time.monotonic() - started_at), exc)
+            raise
         except TieringError as exc:
+            ended_at = now + timedelta(seconds=time.monotonic() - started_at)
+            if state is BackupState.PROVEN and puts_in_doubt(exc):
+                self._record_failed_test_restore(backup, ended_at, find_shortage(exc) or exc)
             if is_inconclusive(exc):
                 raise
             if shortage := find_shortage(exc):
                 raise shortage from exc
-            ended_at = now + timedelta(seconds=time.monotonic() - started_at)
             details["check"] = "prove" if state is BackupState.PROVEN else "verify"
             self.mark_state(backup, BackupState.FAILED, ended_at, details, " ".join(str(exc).split()))
             raise
         seconds = round(time.monotonic() - started_at, 3)
         details["seconds"] = seconds
         self.mark_state(backup, state, now + timedelta(seconds=seconds), details)
+
+    def _record_failed_test_restore(self, backup: Backup, at: datetime, error: Exception) -> None:
+        prefix = record_prefix(backup.store, backup.source, backup.backup_id)
+        record = {"at": at.isoformat(), "details": {}, "problem": " ".join(str(error).split())}
+        name = f"{prefix}{_UNRESTORED}{at.astimezone(UTC):{_RECORD_TIME}}"
+        try:
+            # The cause may be an outage of the bucket, for which the test restore has already waited.
+            self.vault.without_waits().put(name, json.dumps(record, sort_keys=True).encode())
+        except TieringError as exc:  # the caller must get the error of the test restore, and not this one
+            log.warning("could not record that the test restore of %s failed: %s", backup.backup_id, exc.cause)
 
     def mark_state(
         self, backup: Backup, state: BackupState, at: datetime, details: Mapping[str, object], problem: str = ""
@@ -256,7 +299,7 @@ class Catalogue:
         entries = self.read_entries([existing[0], existing[-1]] if inner else existing)
         if any(entry.is_key_missing for entry in entries):
             return self.all_entries(existing[0].store, existing[0].source)
-        entries += [CatalogueEntry(_placeholder_backup(listed), listed.state, listed.proven_at) for listed in inner]
+        entries += [self._build_entry(listed, _placeholder_backup(listed)) for listed in inner]
         return sorted(entries, key=lambda entry: entry.backup.sort_key)
 
     def read_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
@@ -329,7 +372,7 @@ class Catalogue:
         for name in set(self._read) - {listed.record_prefix + UPLOADED for listed in listing}:
             if name.startswith(prefix):
                 self._read.pop(name, None)
-        return listing
+        return _mark_suspects(listing)
 
     def checks(self, backup: Backup) -> list[dict[str, object]]:
         """Return the records of all checks of a backup, oldest first."""
@@ -461,8 +504,29 @@ class Catalogue:
         if listed.state is BackupState.FAILED:
             failures = [record for record in listed.records if record.state is BackupState.FAILED]
             problem = str(self.read_check(failures[-1])["problem"])
+        elif listed.failed_test_restore:
+            problem = self._describe_failed_test_restore(listed.failed_test_restore)
+        elif listed.suspected_from:
+            problem = _SUSPECTED.format(listed.suspected_from)
         not_compared = (*list_not_compared(backup), *self._read_caveats(listed))
-        return CatalogueEntry(backup, listed.state, listed.proven_at, problem, not_compared=not_compared)
+        return replace(self._build_entry(listed, backup), problem=problem, not_compared=not_compared)
+
+    def _build_entry(self, listed: ListedBackup, backup: Backup) -> CatalogueEntry:
+        entry = CatalogueEntry(
+            backup,
+            listed.state,
+            listed.proven_at,
+            has_failed_test_restore=listed.failed_test_restore is not None,
+            suspected_from=listed.suspected_from,
+        )
+        return assume_bad([entry])[0] if self.assumes_bad else entry
+
+    def _describe_failed_test_restore(self, record: CheckRecord) -> str:
+        text = "its test restore failed, although the backup itself may be intact"
+        try:
+            return f"{text}: {self.read_check(record)['problem']}"
+        except (CorruptCopy, KeyMissing):  # an unreadable record must not keep a recovery from trying the backup
+            return text
 
     def _read_caveats(self, listed: ListedBackup) -> list[str]:
         if not listed.has_caveats or listed.state is not BackupState.PROVEN:
@@ -530,8 +594,9 @@ def mirror_to_postgres(catalogue: Catalogue, database: Postgres) -> int:
     changed = []
     for _, of_source in groupby(by_id.values(), key=lambda listed: (listed.store, listed.source)):
         for entry in catalogue.outline_entries(list(of_source)):
-            # An outline lacks the problem, so a FAILED backup is always read.
-            if mirrored.get(entry.backup.backup_id) != (entry.state, entry.proven_at, entry.problem):
+            # An outline lacks the problem, so a backup that has one is always read.
+            is_current = mirrored.get(entry.backup.backup_id) == (entry.reported_state, entry.proven_at, entry.problem)
+            if not is_current or not (entry.is_recoverable or entry.problem):
                 changed.append(by_id[entry.backup.backup_id])
     mirror_catalogue(database, list(by_id), catalogue.read_entries(changed))
     return len(by_id)
@@ -566,16 +631,51 @@ def _parse_log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRang
 def _parse_listed_backup(store: StoreName, source: str, backup_id: str, sizes: Mapping[str, int]) -> ListedBackup:
     prefix = record_prefix(store, source, backup_id)
     records = []
+    failed_test_restores = []
     for name in sizes:
+        if name.startswith(_UNRESTORED):
+            failed_at = datetime.fromisoformat(name.removeprefix(_UNRESTORED))
+            failed_test_restores.append(CheckRecord(BackupState.FAILED, failed_at, prefix + name))
         state, dash, checked_at = name.partition("-")
         # Only the records of checks have a time in their name. The other records do not.
         if dash:
             records.append(CheckRecord(BackupState(state), datetime.fromisoformat(checked_at), prefix + name))
     records.sort(key=lambda record: (record.at, _RANKS[record.state]))
-    return ListedBackup(
+    listed = ListedBackup(
         store, source, backup_id, UPLOADED in sizes, REMOVED in sizes, tuple(records), sizes.get(UPLOADED, 0),
         _CAVEATS in sizes,
     )  # fmt: skip
+    last_failure = max(failed_test_restores, key=lambda record: record.at, default=None)
+    if last_failure and (listed.proven_at is None or listed.proven_at <= last_failure.at):
+        return replace(listed, failed_test_restore=last_failure)
+    return listed
+
+
+def _mark_suspects(listing: Sequence[ListedBackup]) -> list[ListedBackup]:
+    """Set `suspected_from` for the backups that may share the fault of a failed backup of their source."""
+    outcomes: dict[tuple[StoreName, str], dict[str, bool | None]] = {}
+    for listed in sorted(listing, key=_order_taken):
+        if not listed.exists:
+            continue
+        of_source = outcomes.setdefault((listed.store, listed.source), {})
+        if listed.failed_test_restore:
+            of_source[listed.backup_id] = False
+        elif listed.state is BackupState.PROVEN:
+            of_source[listed.backup_id] = True
+        elif listed.state is not BackupState.FAILED:  # damaged bytes say nothing about the other backups
+            of_source[listed.backup_id] = None
+    suspects = {source_key: find_suspects(of_source) for source_key, of_source in outcomes.items()}
+    marked = []
+    for listed in listing:
+        failed_id = suspects.get((listed.store, listed.source), {}).get(listed.backup_id)
+        marked.append(replace(listed, suspected_from=failed_id) if failed_id else listed)
+    return marked
+
+
+def _order_taken(listed: ListedBackup) -> tuple[str, datetime]:
+    """Return a sort key. An ID has only whole seconds, so the time of the first check decides within one."""
+    checks = filter(None, (*listed.records, listed.failed_test_restore))
+    return listed.backup_id.partition("-")[0], min((check.at for check in checks), default=NEVER)
 
 
 def _placeholder_backup(listed: ListedBackup) -> Backup:

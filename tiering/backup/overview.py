@@ -11,7 +11,7 @@ from tiering.backup import api
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.losses import list_open_losses
 from tiering.backup.plan.losses import ContentLoss
-from tiering.model.backup import BackupState, BackupStrategy, CatalogueEntry, StoreName
+from tiering.model.backup import BackupStrategy, CatalogueEntry, StoreName
 from tiering.policy.backups import BackupDue, list_due_backups
 from tiering.settings import load_recovery_settings, load_settings
 
@@ -48,7 +48,7 @@ def read_backup_overview(store: StoreName | None, now: datetime) -> BackupOvervi
 def _due_backups(
     strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None
 ) -> list[BackupDue]:
-    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
+    usable = [entry.backup for entry in entries if entry.is_recoverable]
     usable = [backup for backup in usable if not backup.is_dated_after(now)]
     due: list[BackupDue] = []
     for rules in strategy.stores:

@@ -22,6 +22,7 @@ from tiering.backup.listing import read_listing
 from tiering.backup.losses import list_open_losses
 from tiering.backup.past.merges import list_outdated_merges
 from tiering.backup.plan.clock import clamp_future_dates, stored_times
+from tiering.backup.plan.doubts import assume_bad, assume_good
 from tiering.backup.plan.generations import LEDGER_SOURCES, TIMED_STORES, choose_long_term, find_reached_ids
 from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
@@ -192,7 +193,10 @@ def _list_reached_ids(run: _RetentionRun, ledger_entries: Sequence[CatalogueEntr
         for source in {listed.source for listed in run.catalogue.list_backups(store) if listed.exists}:
             if store is not StoreName.POSTGRESQL or source not in LEDGER_SOURCES:
                 entries = run.catalogue.all_entries(store, source)
-                reached_ids.append(find_reached_ids(entries, run.catalogue.logs(store, source), fulls))
+                logs = run.catalogue.logs(store, source)
+                reached_ids.append(find_reached_ids(entries, logs, fulls))
+                if assume_bad(entries) != entries:
+                    reached_ids.append(find_reached_ids(assume_bad(entries), logs, fulls))
     return reached_ids
 
 
@@ -204,8 +208,10 @@ def _list_ledger_backups(run: _RetentionRun, store: StoreName, source: str) -> l
     backups = []
     for ledger_source in LEDGER_SOURCES:
         entries = run.catalogue.all_entries(rules.store, ledger_source)
-        chosen = choose_long_term(entries, rules.long_term, run.now, _list_reached_ids(run, entries))
-        backups += [backup for backup, _ in chosen]
+        reached_ids = _list_reached_ids(run, entries)
+        for assumed_entries in (assume_bad(entries), assume_good(entries)):
+            chosen = choose_long_term(assumed_entries, rules.long_term, run.now, reached_ids)
+            backups += [backup for backup, _ in chosen if backup not in backups]
         # Any of these may turn out to be one, when its key is found.
         backups += [entry.backup for entry in entries if entry.is_key_missing]
     return backups

@@ -124,7 +124,7 @@ class BackupSteps:
             self.take(store, BackupKind.FULL, source)
         newest = newest_by_kind(self.catalogue.list_backups(store, source))
         listed = newest.get(kind)
-        if listed is None or listed.state is BackupState.PROVEN:
+        if listed is None or (listed.state is BackupState.PROVEN and listed.is_recoverable):
             return None
         if kind is BackupKind.INCREMENTAL and listed.backup_id < newest.get(BackupKind.FULL, listed).backup_id:
             return None

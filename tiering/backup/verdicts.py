@@ -42,6 +42,15 @@ def is_inconclusive(error: errors.TieringError) -> bool:
     return isinstance(error, _INCONCLUSIVE_ERRORS)
 
 
+def puts_in_doubt(error: errors.TieringError) -> bool:
+    """Return whether the error of a test restore may come again in a recovery, also from another backup of the source.
+
+    That is so unless the backup could not be read. Damaged or missing bytes make only that backup FAILED.
+    """
+    unread = (errors.CorruptCopy, errors.NotFound, errors.KeyMissing, errors.InDeepArchive, errors.NotOwner)
+    return not isinstance(error, unread) or find_shortage(error) is not None
+
+
 def find_shortage(error: errors.TieringError) -> errors.StoreFull | None:
     """Return the error as StoreFull if a program or a scratch server ran out of a resource, or was killed."""
     if _SHORTAGE.search(error.cause):

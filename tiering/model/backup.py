@@ -217,9 +217,11 @@ class CatalogueEntry:
 
     Attributes:
         proven_at: when it last passed a test restore.
-        problem: why a verification failed; empty if none did.
+        problem: why it does not count as recoverable; empty if it does.
         is_key_missing: its record was encrypted with a key that is not configured, so `backup` is a placeholder.
         not_compared: what its test restore does not compare with the source.
+        has_failed_test_restore: its last test restore failed. Unless `state` is FAILED, the backup may be intact.
+        suspected_from: for a backup without a test restore, the ID of a failed backup whose fault it may share.
     """
 
     backup: Backup
@@ -228,6 +230,18 @@ class CatalogueEntry:
     problem: str = ""
     is_key_missing: bool = False
     not_compared: tuple[str, ...] = field(default=(), compare=False)
+    has_failed_test_restore: bool = field(default=False, kw_only=True)
+    suspected_from: str = field(default="", kw_only=True)
+
+    @property
+    def is_recoverable(self) -> bool:
+        """Whether reports count it as a backup. A restore may try any backup whose `state` is not FAILED."""
+        return self.reported_state is not BackupState.FAILED and not self.suspected_from
+
+    @property
+    def reported_state(self) -> BackupState:
+        """The state that users see: FAILED after a failed test restore, whatever the cause was."""
+        return BackupState.FAILED if self.has_failed_test_restore else self.state
 
     @property
     def caveats(self) -> list[str]:

@@ -13,7 +13,6 @@ from tiering.backup import (
     parse_start_time,
     sources_to_back_up,
 )
-from tiering.model.backup import BackupState
 from tiering.model.watched import Sample, Series
 from tiering.monitor.plan.coverage import backup_age_max
 from tiering.policy.backups import longest_backup_gap
@@ -40,7 +39,7 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
         age_max = backup_age_max(strategy)
         for source in sources_to_back_up(settings, strategy.store):
             listing = [listed for listed in all_listed if (listed.store, listed.source) == (strategy.store, source)]
-            usable = [listed for listed in listing if listed.exists and listed.state is not BackupState.FAILED]
+            usable = [listed for listed in listing if listed.exists and listed.is_recoverable]
             times = [parse_start_time(listed.backup_id) for listed in usable]
             if strategy.test_restore:
                 interval = max(strategy.test_restore.interval, longest_backup_gap(strategy))

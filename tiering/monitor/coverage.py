@@ -33,7 +33,7 @@ class CoverageCollector:
 
     @cached_property
     def _catalogue(self) -> Catalogue:
-        return open_catalogue(self._settings)
+        return open_catalogue(self._settings).for_reports()
 
     def __call__(self, now: datetime) -> RecoveryCoverage:
         """Collect once.

@@ -15,6 +15,7 @@ from tiering.backup import (
     PgTools,
     database_urls,
     describe_omitted,
+    find_collation_changes,
     find_dump_tools,
     find_omitted,
     find_programs,
@@ -53,6 +54,7 @@ def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iter
         rules = read_strategy(settings).of(StoreName.POSTGRESQL)
     programs = find_programs(major, bin_dir)
     yield from check_postgres(name, replace(facts, programs=major if programs else major_version(bin_dir)), rules)
+    yield from _check_collations(settings, name)
     if rules and rules.pgbackrest:
         yield from check_pgbackrest(name, url, rules, has_programs=programs is not None)
     if rules and takes_logical_backups(facts, rules):
@@ -64,6 +66,18 @@ def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iter
         text = "physical backups cannot be verified or restored here: TimescaleDB is not installed"
         remedy = f"Install it on this machine, or set TIERING_SCRATCH_PG_URL and do without PITR: {LOGICAL_REMEDY}"
         yield DoctorRemark(name, "backups", DoctorVerdict.LIMIT, text, remedy)
+
+
+def _check_collations(settings: Settings, name: str) -> Iterator[DoctorRemark]:
+    for url in database_urls(settings, name.partition("/")[2]):
+        try:
+            changes = find_collation_changes(url, name)
+        except errors.PermanentError as exc:  # the server may lack a locale, which must not hide its other findings
+            text = f"the collation versions cannot be compared: {exc.cause}"
+            yield DoctorRemark(name, "collations", DoctorVerdict.NOT_CHECKED, text, exc.hint)
+            continue
+        for change in changes:
+            yield DoctorRemark(name, "collations", DoctorVerdict.PROBLEM, change.text, change.remedy)
 
 
 def _check_logical_backups(settings: Settings, name: str, major: int) -> Iterator[DoctorRemark]:

@@ -37,6 +37,7 @@ def _check_source(
 ) -> Iterator[DoctorRemark]:
     server = f"{rules.store}/{source}"
     listing = catalogue.list_backups(rules.store, source)
+    yield from _check_recoverable(catalogue, server, listing)
     newest = newest_by_kind(listing).get(BackupKind.FULL)
     if newest is None:
         return
@@ -50,6 +51,28 @@ def _check_source(
         yield from check_snapshot(server, backup)
         for text in list_left_out(backup):
             yield DoctorRemark(server, "contents", DoctorVerdict.LIMIT, f"not in the backup: {text}", _LEFT_OUT_REMEDY)
+
+
+def _check_recoverable(catalogue: Catalogue, server: str, listing: list[ListedBackup]) -> Iterator[DoctorRemark]:
+    """Report that the newest backup of a source does not count as recoverable."""
+    if all(listed.is_recoverable for listed in listing):
+        return
+    entries = [
+        entry for entry in catalogue.all_entries(listing[0].store, listing[0].source) if not entry.is_key_missing
+    ]
+    if not entries or entries[-1].is_recoverable:
+        return
+    newest = entries[-1]
+    text = f"the newest backup, {newest.backup.backup_id}, does not count as recoverable"
+    if recoverable_ids := [entry.backup.backup_id for entry in entries if entry.is_recoverable]:
+        text += f" (the newest one that does is {recoverable_ids[-1]})"
+    else:
+        text += ", and no other backup does"
+    remedy = (
+        f"If the scratch server was at fault, correct it and run `tiering verify {newest.backup.backup_id} --prove`. "
+        f"Otherwise remove the cause, and take a new backup with `tiering backup {newest.backup.store}`."
+    )
+    yield DoctorRemark(server, "test restore", DoctorVerdict.PROBLEM, f"{text}: {newest.problem}", remedy)
 
 
 def _read_timing(catalogue: Catalogue, listed: ListedBackup) -> TimedRestore:

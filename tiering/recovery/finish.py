@@ -34,6 +34,7 @@ from tiering.model.recovery import RecoveryOutcome
 from tiering.process.service import Reporter
 from tiering.process.waiting import wait_while
 from tiering.recovery import return_to_service
+from tiering.recovery.collations import describe_collation_changes
 from tiering.recovery.health import inspect_source
 from tiering.recovery.interim_archiver import archiving_wal
 from tiering.recovery.plan.destinations import SourceHealth
@@ -116,6 +117,7 @@ def reconcile_and_back_up(
     due = [backups for backups in configured if _needs_backup(settings, backups)]
     has_dump = any(backups.is_logical for backups in configured)
     notes = [_PGBACKREST] if any(backups.is_pgbackrest for backups in configured) else []
+    notes += describe_collation_changes(settings)
     problems: list[str] = []
     backup_ids = {}
 

@@ -19,10 +19,10 @@ from tiering.backup.api import backups_for_destination
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle import invalidate_cache
 from tiering.model.backup import StoreName
-from tiering.model.recovery import SESSIONS_WARNING, Recovered, RecoveryOutcome, Window
+from tiering.model.recovery import SESSIONS_WARNING, Recovered, RecoveryOutcome, Window, round_up_to_second
 from tiering.model.text import TimeStyle, format_time, markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.recovery import finish, return_to_service
+from tiering.recovery import collations, finish, return_to_service
 from tiering.recovery.plan.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)
@@ -181,7 +181,24 @@ def plan_recovery(
         warnings += _warn_of_later_writes(windows, at)
     warnings += [markdown(text) for backups, place in pairs for text in backups.check_recovery(at, place)]
     warnings += _warn_of_inventory(sources, steps, at)
+    for (backups, _), step in zip(pairs, steps, strict=True):
+        warnings += _warn_of_failed_test_restore(backups, step)
     return RecoveryPlan(at, steps, tuple(warnings), timeline=timeline, is_latest=to == LATEST)
+
+
+def _warn_of_failed_test_restore(backups: StoreBackups, step: RecoveryStep) -> Iterator[str]:
+    """Warn if a step starts from a backup that does not count as recoverable, and name the last one that does."""
+    entries = backups.catalogue.all_entries(step.store, step.source)
+    last_good = None
+    for entry in entries:
+        if entry.is_recoverable:
+            last_good = entry.backup
+        elif entry.backup.backup_id == step.backup_id:
+            text = f"{backups.subject} starts from {step.backup_id}, which may not restore: {markdown(entry.problem)}"
+            if last_good:
+                ended_at = format_time(round_up_to_second(last_good.ended_at), TimeStyle.SECOND)
+                text += f" The last recoverable backup before it is {last_good.backup_id}, which ended at {ended_at}."
+            yield text
 
 
 def _warn_of_windows(windows: Sequence[Window], at: datetime) -> Iterator[str]:
@@ -289,7 +306,16 @@ class RecoveryRun:
 
     def finish(self, actor: str, erase_again: return_to_service.EraseAgain) -> RecoveryOutcome:
         """Reconcile and back up the configured stores if they were restored, and say what remains to be done."""
-        return _finish_recovery([self._recovered[source] for source in self._chosen], self._live, actor, erase_again)
+        results = [self._recovered[source] for source in self._chosen]
+        outcome = _finish_recovery(results, self._live, actor, erase_again)
+        if outcome.reconciled is None and any(map(self._has_restored_indexes, self._chosen)):
+            return replace(outcome, notes=(*outcome.notes, collations.NOT_COMPARED))
+        return outcome
+
+    def _has_restored_indexes(self, source: str) -> bool:
+        """Return whether PostgreSQL's index files were restored. A logical restore builds its indexes anew."""
+        backups, _ = self._chosen[source]
+        return backups.store is StoreName.POSTGRESQL and not backups.is_logical and self._recovered[source].is_good
 
 
 @contextmanager

@@ -12,6 +12,8 @@ The guarantees for each source are:
 - Backups of another cluster replace none of the primary's, which keeps its own PROVEN backups and its last state.
 - The last backup and the last PROVEN one from before a source lost most of its content stay until that is accepted.
 - A backup whose key is missing is kept with the WAL or oplog that it may need, because the key may be found.
+- A backup whose test restore failed replaces no other. If the scratch server may be at fault, it is also kept for as
+  long as if it had passed (`doubts.py`).
 
 Nothing expires while no full backup is PROVEN, or while the clock is in doubt (`clock.py`).
 
@@ -23,11 +25,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from tiering.backup.plan.clock import detect_clock_jump
 from tiering.backup.plan.clusters import clusters_by_incarnation
+from tiering.backup.plan.doubts import assume_bad, assume_good
 from tiering.backup.plan.generations import CompanionBackup, choose_companions, choose_long_term
 from tiering.backup.plan.timelines import NEVER
 from tiering.model.backup import (
@@ -50,6 +53,7 @@ PROVEN_MIN = 2
 
 _KEY_MAY_BE_FOUND = "its key is missing; --expire-unreadable deletes it"
 _PRECEDES_LOSS = "the source has lost most of its content since; `tiering backups accept-loss {}` lets it expire"
+_MAY_BE_INTACT = "it is needed if a test restore failed only because of the scratch server"
 _AFTER_ALL = "~"
 """A string that sorts after every encoded position."""
 
@@ -124,10 +128,57 @@ def plan_retention(
     `ledger_backups` are the long-term backups of another source, whose times this one must reach. The ledger's
     own source gets `reached_ids` instead, for `choose_long_term`.
     """
+
+    def plan_for(assumed_entries: Sequence[CatalogueEntry]) -> RetentionPlan:
+        return _plan_by_states(
+            strategy, source, assumed_entries, logs, now, forks or {}, expire_unreadable=expire_unreadable,
+            primary=primary, last_expiry=last_expiry, good_backup_ids=good_backup_ids, ledger_backups=ledger_backups,
+            reached_ids=reached_ids,
+        )  # fmt: skip
+
+    if assume_bad(entries) == list(entries):
+        return plan_for(entries)
+    return _keep_for_both(plan_for(assume_bad(entries)), plan_for(assume_good(entries)), entries)
+
+
+def _keep_for_both(if_bad: RetentionPlan, if_good: RetentionPlan, entries: Sequence[CatalogueEntry]) -> RetentionPlan:
+    """Keep what is needed if the backups in doubt are bad, and also what is needed if they are good."""
+    by_id = {entry.backup.backup_id: entry for entry in entries}
+    needed_ids = {verdict.entry.backup.backup_id for verdict in if_good.backups if verdict.is_kept}
+    backups = []
+    for verdict in if_bad.backups:
+        entry = by_id[verdict.entry.backup.backup_id]
+        if not verdict.is_kept and entry.backup.backup_id in needed_ids:
+            backups.append(RetentionVerdict(entry, True, (_MAY_BE_INTACT,)))
+        else:
+            backups.append(replace(verdict, entry=entry))
+    needed_logs = {verdict.log.stored.name: verdict for verdict in if_good.logs if verdict.is_kept}
+    logs = [
+        verdict if verdict.is_kept else needed_logs.get(verdict.log.stored.name, verdict) for verdict in if_bad.logs
+    ]
+    return replace(if_bad, backups=tuple(backups), logs=tuple(logs))
+
+
+def _plan_by_states(
+    strategy: StoreStrategy,
+    source: str,
+    entries: Sequence[CatalogueEntry],
+    logs: Sequence[LogRange],
+    now: datetime,
+    forks: Mapping[tuple[str, int], str],
+    *,
+    expire_unreadable: bool,
+    primary: str,
+    last_expiry: datetime,
+    good_backup_ids: Collection[str],
+    ledger_backups: Sequence[Backup],
+    reached_ids: Sequence[Collection[str]],
+) -> RetentionPlan:
+    """Like `plan_retention`, but take the `state` of each entry as certain."""
     own_entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
     foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
-    bases = _WindowBases(strategy, own_entries, logs, now, forks or {}, foreign)
+    bases = _WindowBases(strategy, own_entries, logs, now, forks, foreign)
     reasons = _reasons_to_keep(strategy, own_entries, bases, now, good_backup_ids, reached_ids)
     companions = choose_companions(own_entries, ledger_backups)
     if foreign:  # a stray backup must not take the place of the primary's

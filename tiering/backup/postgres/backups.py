@@ -51,7 +51,12 @@ from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.primary import confirm_primary, find_primary
 from tiering.backup.source_inventory import compare_with_source
-from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFindings, inspect_server
+from tiering.backup.stores.postgres.inspect import (
+    UNCHECKED_MAX,
+    InspectionFindings,
+    inspect_server,
+    list_collation_changes,
+)
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal_stream import WalStream
@@ -110,8 +115,6 @@ class PostgresBackups(StoreBackups):
 
         The restore checks each file against the manifest, and reads the backup's WAL, as `verify` does.
         """
-        # These come first, because missing programs must not mark the backup FAILED.
-        tools = _pg_tools()
         scratch = self._scratch_postgres()
         timeline = int(str(backup.facts["timeline"]))
         target = RecoveryTarget(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
@@ -121,7 +124,7 @@ class PostgresBackups(StoreBackups):
             scratch.directory() as temp_dir,
         ):
             started_at = time.monotonic()
-            tools = tools.of_version(int(str(backup.facts["server_version"])), backup.backup_id)
+            tools = _pg_tools().of_version(int(str(backup.facts["server_version"])), backup.backup_id)
             verify_configuration(self.catalogue.vault, backup)
             restored = restore_directory(
                 self.catalogue, target, temp_dir / "data", backup.source, tools, incarnation=backup.incarnation,
@@ -137,6 +140,8 @@ class PostgresBackups(StoreBackups):
                 findings = _inspect_and_warn(server.url())
                 if findings.problems:
                     hint = "Keep the backup for investigation, and run a test restore of an older one."
+                    if changes := list_collation_changes(server.url()):
+                        hint += f" If only indexes are named, the cause may be that {changes[0]}"
                     raise VerificationError("prove", backup.backup_id, "; ".join(findings.problems[:5]), hint)
                 details.update(findings.facts())
             unchecked = describe_names("what this machine cannot read", findings.unchecked)
@@ -244,7 +249,7 @@ class PostgresBackups(StoreBackups):
             with scratch.start(result.directory, *_login_of(base)) as server:
                 check_target_reached(result, server)
                 facts = {"stop": lsn_text(result.moment.stop), "timeline": result.moment.timeline, "backup": base.facts}
-                remarks = (*result.remarks, _LOGINS_UNTESTED)
+                remarks = (*result.remarks, *map(str, list_collation_changes(server.url())), _LOGINS_UNTESTED)
                 yield RestoredStore(
                     self.store, self.source, at, server.url(), None, base.backup_id, facts, remarks=remarks
                 )

@@ -42,6 +42,7 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.model.text import plural
 from tiering.recovery import return_to_service
+from tiering.recovery.collations import describe_collation_changes
 from tiering.recovery.interim_archiver import archiving_wal
 from tiering.recovery.rebuild import configuration, dump, lake
 from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep, format_point
@@ -64,7 +65,7 @@ class RebuildResult:
     Attributes:
         details: what was restored, by the name of each step.
         backups: the id of the new backup, by the name of each store.
-        warnings: the stores that could not be restored as planned.
+        warnings: the stores that could not be restored as planned, and the collations whose version has changed.
         problems: what failed without stopping the rebuild.
     """
 
@@ -163,6 +164,7 @@ def run_rebuild(
         run = _RebuildRun(machine, _open_stack(machine), journal)
         settings = run.restore()
         reconciled = journal.reconciled or run.reconcile(settings, actor, erase_again)
+        warnings = (*journal.warnings, *describe_collation_changes(settings))
         with run.archive_wal(settings):
             run.back_up(settings)
         if start:
@@ -171,9 +173,7 @@ def run_rebuild(
         # After a problem the journal stays, so that a rerun takes the backups that are missing.
         if not run.problems:
             finish_restore_journal(machine.directory)
-    return RebuildResult(
-        plan, journal.details, reconciled, journal.backups, tuple(journal.warnings), tuple(run.problems)
-    )
+    return RebuildResult(plan, journal.details, reconciled, journal.backups, warnings, tuple(run.problems))
 
 
 def _open_stack(machine: RebuildMachine, unused: set[str] | None = None) -> Stack:

@@ -68,14 +68,15 @@ def mirror_catalogue(database: Postgres, backup_ids: list[str], changed: Sequenc
 
 
 def newest_backup_times(connection: Connection, *, proven: bool = False) -> dict[tuple[str, str], datetime]:
-    """Return (store, source) → start time of the newest backup that did not fail, or of the newest PROVEN one.
+    """Return (store, source) → start time of the newest recoverable backup, or of the newest PROVEN one.
 
     A backup that is dated in the future is left out: it would hide that no backup is taken any more.
     """
     rows = fetch(
         connection,
         """SELECT store, source, max(began_at) FROM tiering.backup
-           WHERE CASE WHEN %s THEN state = 'PROVEN' ELSE state <> 'FAILED' END AND began_at <= now() + %s
+           WHERE CASE WHEN %s THEN state = 'PROVEN' ELSE state <> 'FAILED' AND problem = '' END
+             AND began_at <= now() + %s
            GROUP BY store, source""",
         (proven, CLOCK_AHEAD_MAX),
     )
@@ -118,6 +119,6 @@ def _entry_to_row(entry: CatalogueEntry) -> tuple[object, ...]:
     object_count = len(backup.objects) + (backup.chunks.count if backup.chunks else 0)
     return (
         backup.backup_id, str(backup.store), backup.source, str(backup.kind), backup.parent_id, backup.incarnation,
-        backup.began_at, backup.ended_at, backup.begins, backup.ends, str(entry.state), entry.proven_at,
+        backup.began_at, backup.ended_at, backup.begins, backup.ends, str(entry.reported_state), entry.proven_at,
         entry.problem, object_count, backup.size_bytes, backup.stored_bytes, json.dumps(dict(backup.facts)),
     )  # fmt: skip

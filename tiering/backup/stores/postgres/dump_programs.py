@@ -21,6 +21,7 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.plan.dumps import BATCH_PARENT_PREFIX, DumpedDatabase
+from tiering.backup.plan.restore_errors import FailedStatement, parse_failures
 from tiering.backup.stores.postgres.dump_snapshot import LOCK_WAIT_SECONDS
 from tiering.backup.stores.postgres.facts import is_behind_pooler
 from tiering.backup.stores.postgres.programs import PgTools
@@ -31,8 +32,6 @@ from tiering.stores.postgres.urls import parse_url
 
 _POLL_SECONDS = 5.0
 _MESSAGE_BYTES_MAX = 1 << 20
-_SERVER_ERROR = re.compile(r"^(?:psql:\S* )?[^\s:]+: +(?!00|01)([0-9A-Z]{5}): (.*)", re.MULTILINE)
-"""The SQLSTATE and the message. The lines after it may quote a row, or a user mapping with its password."""
 _DENIED = re.compile("permission denied|row-level security")
 _TRIAL_OPTIONS = ("--schema-only", "--lock-wait-timeout=5s", f"--file={os.devnull}", "--no-sync")
 _READ_LARGE_OBJECTS = "SELECT lo_get(min(oid), 0, 0) FROM pg_largeobject_metadata GROUP BY lomowner, lomacl::text"
@@ -138,8 +137,8 @@ class DumpArchive:
         *,
         is_strict: bool,
         preamble: str = "",
-    ) -> list[tuple[str, str]]:
-        """Run entries in a database, and return the SQLSTATE and message of each error; if `is_strict`, stop at one.
+    ) -> list[FailedStatement]:
+        """Run entries in a database, and return the statements that failed; if `is_strict`, stop at the first.
 
         `options` are pg_restore's. `observer` is another connection to the server, which reports to the watchdog.
         `preamble` is a statement to run first.
@@ -153,13 +152,13 @@ class DumpArchive:
         session = f"tiering restore {secrets.token_hex(4)}"
         login, environment = _login_options(url, session)
         command = [self.tools.program("psql"), "--no-psqlrc", "--quiet", f"--output={os.devnull}", *login]
-        command += ["--set=VERBOSITY=verbose", f"--set=ON_ERROR_STOP={int(is_strict)}"]
+        command += ["--echo-errors", "--set=VERBOSITY=verbose", f"--set=ON_ERROR_STOP={int(is_strict)}"]
         with ThreadPoolExecutor(1, "restore") as pool, _start(command, environment) as psql:
             psql.stdin.write(f"{preamble};\n".encode())
             future = pool.submit(self._send_script, numbers, options, psql, observer.server_version)
             _await_session(future, observer, session)
             code, messages = psql.finish()
-        failures = _SERVER_ERROR.findall(messages)
+        failures = parse_failures(messages)
         if code and not (is_strict and failures):
             hint = "Check that the server is running, and repeat the restore."
             raise errors.StoreUnavailable("restore", self.name, _summarize(code, messages), hint)

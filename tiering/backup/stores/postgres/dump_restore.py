@@ -17,6 +17,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup.plan import dumps
 from tiering.backup.plan.dumps import CRON, TIMESCALE, DestinationObjects, DumpedDatabase, DumpUse
+from tiering.backup.plan.restore_errors import FailedStatement
 from tiering.backup.plan.source_inventory import describe_names
 from tiering.backup.stores.postgres.dump_destination import (
     ProviderSchemas,
@@ -124,7 +125,7 @@ def restore_dump(
         failures = archive.run_entries(required, url, connection, strict_options, is_strict=True, preamble=preamble)
         if failures:
             is_same_version = connection.server_version // 10_000 == dumped.major_version
-            raise _restore_error(archive.name, *failures[0], use, is_like_original=is_same_version)
+            raise _restore_error(archive.name, failures[0], use, is_like_original=is_same_version)
 
         # The tables are compared before timescaledb_post_restore starts the jobs, which may delete rows.
         _verify_tables(url, dumped, provider, archive.name)
@@ -133,7 +134,7 @@ def restore_dump(
         _run_timescale(connection, dumped, "SELECT {0}.timescaledb_post_restore()")
 
         failures = archive.run_entries(optional, url, connection, options, is_strict=False)
-        remarks += [f"a privilege or another optional object is missing: {message}" for _, message in failures]
+        remarks += [f"a privilege or another optional object is missing: {failure.message}" for failure in failures]
         if use is not DumpUse.SCRATCH:
             remarks += _restore_owners(connection, dumped, only_schemas=sets_owners)
             # Partitioned tables are not in this list. Analyzing them would read their foreign partitions.
@@ -223,18 +224,26 @@ def _verify_tables(url: SecretStr, dumped: DumpedDatabase, provider: ProviderSch
 
 
 def _restore_error(
-    subject: str, code: str, message: str, use: DumpUse, *, is_like_original: bool
+    subject: str, failure: FailedStatement, use: DumpUse, *, is_like_original: bool
 ) -> errors.TieringError:
     """Build the error for a failed statement of a restore.
 
     The backup is blamed only if the destination cannot be the cause, because a FAILED backup is not restored by
     default.
     """
-    family, hint = classify_sqlstate(code)
+    message = str(failure)
+    family, hint = classify_sqlstate(failure.sqlstate)
     if issubclass(family, errors.TransientError | errors.AccessDenied | errors.StoreFull):
         return family("restore", subject, message, hint)
+    if failure.lacks_search_path:
+        hint = (
+            f"A restore runs with an empty search_path. In the original database, give the function {failure.function} "
+            "its own with `ALTER FUNCTION … SET search_path`, or add the schema to each name in its body. "
+            "Then take a new backup."
+        )
+        return errors.VerificationError("restore", subject, message, hint)
     # A missing role or collation, an unknown locale, a feature that the server was built without.
-    if code in ("42704", "22023", "0A000") or not is_like_original:
+    if failure.sqlstate in ("42704", "22023", "0A000") or not is_like_original:
         hint = SCRATCH_HINT if use is DumpUse.SCRATCH else "Create what is missing, or use a server like the original."
         return errors.SettingsError("restore", subject, message, hint)
     hint = "Correct that object in the original database, and take a new backup."

@@ -22,7 +22,9 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
+from tiering.backup.plan.collations import CollationChange
 from tiering.backup.plan.dumps import BATCH_PARENT_PREFIX
+from tiering.backup.stores.postgres.collations import read_collation_changes
 from tiering.backup.stores.postgres.source_reading import measure_tables
 from tiering.errors import SettingsError
 from tiering.model.backup import lsn_number
@@ -162,6 +164,22 @@ def inspect_server(url: SecretStr, piece_blocks: int = PIECE_BLOCKS) -> Inspecti
                 connections = [cleanup.enter_context(connect()) for _ in range(connection_count)]
                 _inspect_database(connections, name, piece_blocks, findings)
     return findings
+
+
+def list_collation_changes(url: SecretStr) -> list[CollationChange]:
+    """List the changed collations of every database of a scratch server. `inspect_server` reports what fails here."""
+    changes = []
+    with map_errors("compare the collation versions of", "restored server"):
+        with _connect(url) as connection:
+            databases = fetch(connection, _DATABASES)
+        for name, encoding in databases:
+            client_encoding = "LATIN1" if encoding == "SQL_ASCII" else encoding
+            with (
+                suppress(psycopg2.Error, SettingsError),
+                _connect(url, dbname=name, client_encoding=client_encoding) as connection,
+            ):
+                changes += read_collation_changes(connection)
+    return changes
 
 
 def read_replay_position(url: SecretStr) -> tuple[int, str]:

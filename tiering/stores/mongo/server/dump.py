@@ -168,7 +168,9 @@ def create_indexes(
             specs.append({key: value for key, value in index.items() if key not in _READ_ONLY_INDEX_FIELDS})
         if "collation" in options:  # listed without one, an index is binary; created without, it inherits one
             specs = [{"collation": {"locale": "simple"}} | spec for spec in specs]
-        with map_errors("build indexes", namespace):
+        # The server's error does not say which of the indexes has failed.
+        names = ", ".join(str(spec["name"]) for spec in specs)
+        with map_errors("build indexes", f"{namespace} ({names})"):
             handle = server.database(database)
             handle.command("createIndexes", name, indexes=specs, **majority_quorum(handle))
 

@@ -1,0 +1,51 @@
+"""Describe a collation whose version has changed, and the statements that make its indexes valid again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class CollationChange:
+    """A collation that may now sort differently than when its indexes were built. All names are quoted for SQL.
+
+    Attributes:
+        collation: empty for the database's default collation.
+        indexes: those to rebuild; None if any index of the database may use the collation.
+    """
+
+    database: str
+    collation: str
+    recorded_version: str
+    actual_version: str
+    indexes: tuple[str, ...] | None = None
+
+    @property
+    def statements(self) -> list[str]:
+        """The statements to run. The refresh is last, because it only silences the warning."""
+        if self.indexes is None:
+            statements = [f"REINDEX DATABASE {self.database};"]
+        else:
+            statements = [f"REINDEX INDEX {index};" for index in self.indexes]
+        if self.collation:
+            return [*statements, f"ALTER COLLATION {self.collation} REFRESH VERSION;"]
+        return [*statements, f"ALTER DATABASE {self.database} REFRESH COLLATION VERSION;"]
+
+    @property
+    def text(self) -> str:
+        """What has changed, and why that matters."""
+        subject = f"the collation {self.collation}" if self.collation else "the default collation"
+        return (
+            f"{subject} of the database {self.database} was recorded with version {self.recorded_version}, "
+            f"but the server now has version {self.actual_version}, "
+            "so indexes on text may miss rows or admit duplicates"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """What the operator has to do."""
+        statements = ", ".join(f"`{statement}`" for statement in self.statements)
+        return f"Connect to {self.database} as an administrator, and run these statements one at a time: {statements}"
+
+    def __str__(self) -> str:
+        return f"{self.text}. {self.remedy}"
