@@ -247,12 +247,16 @@ def _back_up_source(
 ) -> CatalogueEntry:
     with output.progress(f"backing up {store}/{source}") as advance:
         new_backup = steps.take(store, kind, source, advance)
-    if proof:
-        with output.progress(f"test-restoring {new_backup.backup_id}") as advance:
-            steps.prove(new_backup, advance)
-    else:
-        with output.progress(f"verifying {new_backup.backup_id}") as advance:
-            steps.verify(new_backup, advance)
+    try:
+        if proof:
+            with output.progress(f"test-restoring {new_backup.backup_id}") as advance:
+                steps.prove(new_backup, advance)
+        else:
+            with output.progress(f"verifying {new_backup.backup_id}") as advance:
+                steps.verify(new_backup, advance)
+    except errors.TieringError:
+        _update_catalogue_table(steps.settings, steps.catalogue)  # the monitor's metrics are read from that table
+        raise
     output.notes(steps.list_caveats(new_backup))
     return steps.catalogue.entry(new_backup.backup_id)
 
@@ -287,6 +291,9 @@ def verify(
                     steps.verify(entry.backup, advance)
             except (errors.VerificationError, errors.NotFound) as exc:
                 problems.append(exc)
+            except errors.TieringError:
+                _update_catalogue_table(settings, catalogue)  # the monitor's metrics are read from that table
+                raise
     _update_catalogue_table(settings, catalogue)
     checked_entries = [catalogue.entry(entry.backup.backup_id) for entry in entries]
     document = {
@@ -389,7 +396,8 @@ def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
     backup = entry.backup
     return {
         "backup_id": backup.backup_id, "store": backup.store, "source": backup.source, "kind": backup.kind,
-        "state": entry.state, "parent_id": backup.parent_id, "began_at": backup.began_at, "ended_at": backup.ended_at,
+        "state": entry.reported_state, "is_recoverable": entry.is_recoverable, "parent_id": backup.parent_id,
+        "began_at": backup.began_at, "ended_at": backup.ended_at,
         "begins": backup.begins, "ends": backup.ends, "size_bytes": backup.size_bytes,
         "stored_bytes": backup.stored_bytes, "proven_at": entry.proven_at, "problem": entry.problem,
         "not_compared": entry.not_compared,
@@ -417,7 +425,7 @@ def _entries_table(entries: list[CatalogueEntry], now: datetime) -> output.Table
     headers = ["store", "source", "backup", "state", "size", "stored", "age", "parent", "problem"]
     rows = [
         (
-            entry.backup.store, entry.backup.source, entry.backup.backup_id, entry.state,
+            entry.backup.store, entry.backup.source, entry.backup.backup_id, entry.reported_state,
             format_bytes(entry.backup.size_bytes), format_bytes(entry.backup.stored_bytes),
             _format_age(now - entry.backup.ended_at), entry.backup.parent_id or "", entry.problem,
         )
