@@ -79,6 +79,7 @@ from .untier.api import list_kept_ranges as list_kept_ranges
 from .untier.api import list_tiered_units as list_tiered_units
 from .untier.api import resume_tiering as resume_tiering
 from .untier.api import untier_dataset as untier_dataset
+from .untier.documents import find_withheld_documents as find_withheld_documents
 from .untier.obstacles import find_untier_obstacles as find_untier_obstacles
 from .untier.withheld import change_withheld as change_withheld
 from .untier.withheld import read_withheld as read_withheld

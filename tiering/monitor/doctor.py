@@ -21,9 +21,10 @@ from tiering.backup import MAIN, SHARED_DISK_HINT, database_of, shared_disk_warn
 from tiering.backup.api import backed_up_stores
 from tiering.context import lint_policies, load_policies, suite_files
 from tiering.embedded import StackError, find_mongod, find_postgres_bin, find_redis_server
+from tiering.lifecycle import find_withheld_documents
 from tiering.lifecycle.checkpoints import find_table_problems, lint_suites
 from tiering.lifecycle.definitions import find_orphaned_datasets, find_refusal
-from tiering.lifecycle.documents import read_ownership, suggest_format
+from tiering.lifecycle.documents import find_index_problems, read_ownership, suggest_format
 from tiering.lifecycle.integrity import find_divergences
 from tiering.lifecycle.plan import DIVERGENCE_REMEDY, FSCK_REMEDIES, FindingCode, plan_columns
 from tiering.lifecycle.schema import (
@@ -298,6 +299,10 @@ def _check_collection(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark
     for obstacle in (*obstacles, *find_validator_obstacles(stores.hot_documents, dataset)):
         verdict = DoctorVerdict.PROBLEM if obstacle.is_blocking else DoctorVerdict.LIMIT
         yield DoctorRemark(dataset.name, "collection", verdict, obstacle.cause, obstacle.remedy)
+    if is_installed and not any(obstacle.is_blocking for obstacle in obstacles):
+        for obstacle in (*find_index_problems(stores, dataset), *find_withheld_documents(stores, dataset)):
+            verdict = DoctorVerdict.PROBLEM if obstacle.is_blocking else DoctorVerdict.LIMIT
+            yield DoctorRemark(dataset.name, "indexes", verdict, obstacle.cause, obstacle.remedy)
     if refusal := find_refusal(stores, dataset, checks_names=True):
         yield DoctorRemark(dataset.name, "times", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
     elif advice := suggest_format(stores, dataset):

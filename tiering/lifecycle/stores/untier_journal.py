@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -10,10 +11,12 @@ from typing import Any
 from bson.raw_bson import RawBSONDocument
 from pymongo import IndexModel
 from pymongo.client_session import ClientSession
+from pymongo.errors import BulkWriteError
 from pymongo.read_concern import ReadConcern
 
 from tiering import errors
 from tiering.model import Unit
+from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, document_ids, documents_by_key
 from tiering.stores.bson.keys import id_key
 from tiering.stores.key_set import KeySet
@@ -21,10 +24,12 @@ from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
+from tiering.stores.mongo.unfit_documents import IndexRefusal, find_refusal
 
 COLLECTION = "tiering_untier"
 DOCUMENTS_AT_ONCE = 500
 BYTES_AT_ONCE = 2 << 20
+EXAMPLES_MAX = 5
 
 
 class InsertJournal:
@@ -35,6 +40,8 @@ class InsertJournal:
 
     Attributes:
         conflicting_keys: the keys of the documents that were not inserted, because a hot version conflicts with them.
+        refusals: the number of documents that were withheld, for each reason for which an index refused some.
+        withheld_examples: the `_id`s of the first of those documents.
     """
 
     def __init__(
@@ -48,6 +55,9 @@ class InsertJournal:
     ) -> None:
         self._is_conflict = is_conflict
         self.conflicting_keys = set[bytes]()
+        self.refusals = Counter[IndexRefusal]()
+        self.withheld_examples = list[bytes]()
+        self._unit = unit
         self._server = server
         self._target = server.database[collection]
         self._entries = server.database[COLLECTION]
@@ -68,15 +78,51 @@ class InsertJournal:
         return batch.take([row for row, digest in enumerate(digests) if digest not in returned_digests])
 
     def insert_once(self, batch: RawBatch) -> None:
-        """Insert the documents that have not returned yet, and whose `_id` the collection lacks."""
+        """Insert the documents that have not returned yet, and whose `_id` the collection lacks.
+
+        A document that an index of the application refuses is withheld, and a later run tries it again.
+        """
         for part in self.without_returned(batch).parts(DOCUMENTS_AT_ONCE, BYTES_AT_ONCE):
             documents = dict(zip(document_ids(part), part.documents(), strict=True))
             self._server.pace(self._target.name, len(part), part.size_bytes)
-            self._commit_batch(documents)
+            with map_errors("untier into", self._target.name):
+                self._commit_fitting(documents)
             self._returned.update(map(_id_digest, documents))
 
+    def record_withheld(self) -> None:
+        """Record for `tiering doctor` how many documents this run has withheld, and why. It replaces the last run's."""
+        record = {"unit": self._unit.name, "dataset": self._unit.dataset, "withheld": self.describe_refusals()}
+        with map_errors("write", COLLECTION):
+            self._entries.replace_one({"unit": self._unit.name, "withheld": {"$exists": True}}, record, upsert=True)
+
+    def describe_refusals(self) -> str:
+        """Say how many documents each index has refused, without any of their values."""
+        return "; ".join(f"{plural(count, 'document')} refused by {why}" for why, count in self.refusals.items())
+
+    def _commit_fitting(self, documents: dict[bytes, bytes]) -> None:
+        """Commit a batch. One refused document aborts the transaction, so the batch is then split around it."""
+        pending = [list(documents)]
+        indexes = None
+        while pending:
+            keys = pending.pop()
+            try:
+                self._commit_batch({key: documents[key] for key in keys})
+            except BulkWriteError as exc:
+                write_errors = exc.details["writeErrors"]
+                indexes = indexes or self._server.indexes(self._target.name)
+                refusal = find_refusal(write_errors[0], indexes) if write_errors else None
+                if refusal is None:
+                    raise
+                if len(keys) > 1:
+                    middle = len(keys) // 2
+                    pending += [keys[middle:], keys[:middle]]
+                    continue
+                self.refusals[refusal] += 1
+                if len(self.withheld_examples) < EXAMPLES_MAX:
+                    self.withheld_examples += keys
+
     def _commit_batch(self, documents: dict[bytes, bytes]) -> None:
-        with map_errors("untier into", self._target.name), self._target.database.client.start_session() as session:
+        with self._target.database.client.start_session() as session:
             if self._server.has_transactions:
                 session.with_transaction(
                     lambda _: self._insert_missing(session, documents),
@@ -122,6 +168,13 @@ def has_entries(server: MongoDatabase, unit: Unit, history: int) -> bool:
     """Return whether an untier has returned any of a unit's documents."""
     with map_errors("read", COLLECTION):
         return server.database[COLLECTION].find_one({"unit": unit.name, "history": history}, ["_id"]) is not None
+
+
+def list_withheld(server: MongoDatabase, dataset: str) -> dict[str, str]:
+    """Return, by the name of each unit, what its last untier has withheld."""
+    with map_errors("read", COLLECTION):
+        records = server.database[COLLECTION].find({"dataset": dataset, "withheld": {"$exists": True}})
+        return {record["unit"]: record["withheld"] for record in records}
 
 
 def forget_journal(server: MongoDatabase, unit: Unit | None = None) -> None:

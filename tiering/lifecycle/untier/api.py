@@ -44,7 +44,7 @@ from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
 from tiering.lifecycle.untier import documents as untier_documents
 from tiering.lifecycle.untier import tables as untier_tables
-from tiering.lifecycle.untier.effects import CopyToHot, Handover, UntierEffects, require_same_copy
+from tiering.lifecycle.untier.effects import CopyToHot, DocumentsWithheld, Handover, UntierEffects, require_same_copy
 from tiering.lifecycle.untier.obstacles import find_untier_obstacles
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.model.kinds import select_by_kind
@@ -227,6 +227,8 @@ def untier_units(
                 handovers = _effects_of(dataset).hand_over_rows(stores, dataset, unit, now, actor)
         except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable, errors.StoreFull):
             raise
+        except DocumentsWithheld as exc:
+            handovers = {dataset.name: Handover(str(exc), withheld_count=exc.withheld_count)}
         except errors.TieringError as exc:
             handovers = {dataset.name: Handover(str(exc))}
         for name, handover in handovers.items():

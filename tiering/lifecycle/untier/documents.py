@@ -5,6 +5,9 @@ copy, their updates would look like upserts too.
 
 The application sees each batch at once, and may delete from it. A journal beside the collection therefore lists the
 documents that have returned, so that a repeated run leaves them out.
+
+A document that an index of the application refuses is withheld, and the others return. The unit then stays tiered with
+its whole copy, until a later run finds nothing to withhold.
 """
 
 from __future__ import annotations
@@ -22,12 +25,22 @@ from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
 from tiering.lifecycle.documents.guard import record_conflicts
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.stores.untier_journal import InsertJournal, forget_journal, has_entries
-from tiering.lifecycle.untier.effects import CommitRecall, Handover, UntierEffects, verify_returned_rows
+from tiering.lifecycle.stores.untier_journal import InsertJournal, forget_journal, has_entries, list_withheld
+from tiering.lifecycle.untier.effects import (
+    CommitRecall,
+    DocumentsWithheld,
+    Handover,
+    UntierEffects,
+    verify_returned_rows,
+)
 from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.model.document_location import Side
 from tiering.model.text import plural
+from tiering.policy.obstacles import Obstacle
+from tiering.policy.spans import overlaps_any
 from tiering.stores.bson.batches import RawBatch, hash_batches
+from tiering.stores.bson.text import format_id
+from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 from tiering.stores.mongo.ttl import count_expired, list_ttl_indexes
@@ -56,7 +69,7 @@ class DocumentUntier(UntierEffects):
         Raises:
             FingerprintMismatch, CorruptCopy: the lake file does not match the ledger. Nothing was changed.
             SchemaMismatch: a TTL index would delete documents. Nothing was changed.
-            AlreadyExists: a unique index refuses a document. The unit keeps its copy.
+            DocumentsWithheld: indexes refuse some documents. The unit keeps its copy.
             DocumentConflict: a hot document must not replace its version in the unit, likewise.
         """
         stores = context.stores
@@ -85,6 +98,9 @@ class DocumentUntier(UntierEffects):
         # The application may have written conflicting documents since the check.
         if journal.conflicting_keys:
             raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, len(journal.conflicting_keys))
+        if journal.refusals:
+            journal.record_withheld()
+            raise _withheld_error(dataset, old_copy.unit, journal)
         yield
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
@@ -98,6 +114,37 @@ class DocumentUntier(UntierEffects):
         """Forget the unit's journal. No document is left behind, so there is no problem to return."""
         forget_journal(stores.hot_documents, unit)
         return {}
+
+
+def find_withheld_documents(stores: Stores, dataset: Dataset) -> Iterator[Obstacle]:
+    """Report the units that are still tiered because an untier has withheld some of their documents. Read-only."""
+    if not (causes := list_withheld(stores.hot_documents, dataset.name)):
+        return
+    with stores.warm.transaction("list kept ranges of", dataset.name, read_only=True) as connection:
+        ranges = kept_ranges(connection, dataset.name)
+    for record in stores.ledger.units(dataset.name, fingerprints=False):
+        unit = record.unit
+        if unit.name in causes and overlaps_any(unit.begin, unit.end, ranges):
+            cause = f"`tiering untier` has withheld documents of {unit.name}: {causes[unit.name]}"
+            yield Obstacle(cause, _describe_remedy(dataset))
+
+
+def _withheld_error(dataset: Dataset, unit: Unit, journal: InsertJournal) -> DocumentsWithheld:
+    examples = ", ".join(map(format_id, journal.withheld_examples))
+    cause = f"withheld {journal.describe_refusals()} (for example, those with the _id {examples})"
+    error = DocumentsWithheld("untier", unit.name, cause, _describe_remedy(dataset))
+    error.withheld_count = journal.refusals.total()
+    return error
+
+
+def _describe_remedy(dataset: Dataset) -> str:
+    return (
+        "Drop or change the index, or remove the withheld documents with "
+        f'`tiering delete {dataset.name} --where "CONDITION" --reason "REASON"`, whose condition selects only them. '
+        "Then run the same untier again. "
+        "Until then the unit keeps its copy, so `tiering query` still finds a returned document that the application "
+        "deletes."
+    )
 
 
 def _read_returning(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[RawBatch]:

@@ -39,6 +39,12 @@ class Handover:
     trash_table: str = ""
 
 
+class DocumentsWithheld(errors.PermanentError):
+    """Indexes have refused `withheld_count` documents. The others have returned, and their unit keeps its copy."""
+
+    withheld_count = 0
+
+
 class UntierEffects(Protocol):
     """The effects of bringing one unit back. `connection` is the ledger's open transaction."""
 

@@ -7,12 +7,13 @@ The batch modules are imported on use: NumPy and numba take 0.5 s to import, and
 
 from __future__ import annotations
 
+import logging
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from bson.codec_options import CodecOptions, DatetimeConversion
@@ -24,7 +25,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import BulkWriteError, DuplicateKeyError, PyMongoError
 
-from tiering.errors import AccessDenied
+from tiering.errors import AccessDenied, PermanentError
 from tiering.model import TimeFormat
 from tiering.model.document_time import Filter, TimeField
 from tiering.model.space import OPLOG_ENTRY_BYTES
@@ -32,13 +33,28 @@ from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.mongo.client import LazyClient, majority_quorum, mean_document_bytes
 from tiering.stores.mongo.errors import bad_url_error, is_duplicate_id, map_errors
-from tiering.stores.mongo.indexes import MARKER_INDEX, Index, find_ambiguous, find_missing, time_index
+from tiering.stores.mongo.indexes import (
+    INDEXES_MAX,
+    MARKER_INDEX,
+    Index,
+    find_ambiguous,
+    find_missing,
+    find_uncopied,
+    is_omission_marker,
+    list_copyable,
+    lookup_copy,
+    omission_marker,
+    time_index,
+)
+from tiering.stores.mongo.unfit_documents import UNFIT_CODES, describe_code, find_refusal
 from tiering.stores.ports import BeforeWrite
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
     from tiering.stores.mongo.pacer import OplogPacer
     from tiering.stores.mongo.remove import RemovalJournal
+
+log = logging.getLogger(__name__)
 
 _Document = Mapping[str, Any]
 Projection = Sequence[str] | Mapping[str, str]
@@ -55,11 +71,11 @@ _ASSUMED_BYTES = 1536
 _INSERT_DOCUMENTS = 4000
 _INSERT_BYTES = 8 << 20
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
-_SKIPPED_INDEX_OPTIONS = ("v", "ns", "unique", "prepareUnique", "expireAfterSeconds")
 _INDEX_CONFLICTS = (85, 86)
 """The error codes for an index that exists with another name or other options."""
 _ID_INDEX = {"_id": 1}
 _INDEX_NOT_FOUND = 27
+_CANNOT_CREATE_INDEX = 67
 _NAMESPACE_EXISTS = 48
 _ANY_TRASH = re.compile(TRASH_COLLECTION.format(dataset=r"\w+"))
 _WRITE_CONCERN = WriteConcern("majority", wtimeout=60_000)
@@ -207,8 +223,11 @@ class MongoDatabase:
         """Create the time index that all reads here use, if it does not exist."""
         self.create_indexes(collection, [time_index(time_field)])
 
-    def create_indexes(self, collection: str, wanted: Sequence[Index]) -> None:
-        """Create the collection and those of our indexes that it lacks, and drop the ambiguous ones of a release."""
+    def create_indexes(self, collection: str, wanted: Sequence[Index]) -> str:
+        """Create the collection and those of our indexes that it lacks, and drop the ambiguous ones of a release.
+
+        Return the names of the indexes that were built, as text.
+        """
         with map_errors("prepare", collection):
             database = self.writable_collection(collection).database
             if not (existing := self.indexes(collection)):  # first, because its `_id` index may be the time index
@@ -217,29 +236,54 @@ class MongoDatabase:
             if missing := find_missing(wanted, existing):
                 self._build_indexes(collection, missing)
             for index in find_ambiguous(existing):
-                database.command("dropIndexes", collection, index=index["name"], allowable_errors=[_INDEX_NOT_FOUND])
+                self._drop_index(collection, index["name"])
+        return ", ".join(index["name"] for index in missing)
+
+    def _drop_index(self, collection: str, name: str) -> None:
+        database = self.writable_collection(collection).database
+        database.command("dropIndexes", collection, index=name, allowable_errors=[_INDEX_NOT_FOUND])
 
     def indexes(self, collection: str) -> list[dict[str, Any]]:
         """List the specifications of a collection's indexes."""
         with map_errors("list indexes of", collection):
             return [dict(index) for index in self.collection(collection).list_indexes()]
 
-    def copy_indexes(self, collection: str, indexes: Sequence[dict[str, Any]]) -> None:
+    def copy_indexes(self, collection: str, indexes: Sequence[Index], reserved_count: int = 0) -> None:
         """Create those of another collection's `indexes` that are missing, for lookups only.
 
-        A TTL would delete documents behind the ledger's back. Uniqueness would stop a move as soon as an application
-        has reused the value of a document that had left.
+        An index that cannot be built is left out, with a warning. `reserved_count` further indexes must still fit.
         """
-        existing_names = {index["name"] for index in self.indexes(collection)}
-        for index in (spec for spec in indexes if spec["name"] not in existing_names and list(spec["key"]) != ["_id"]):
-            lookup_index = {name: value for name, value in index.items() if name not in _SKIPPED_INDEX_OPTIONS}
-            with map_errors("prepare", collection):
-                self._build_indexes(collection, [lookup_index], _INDEX_CONFLICTS)
+        with map_errors("prepare", collection):
+            marker_names = {omission_marker(index)["name"] for index in indexes}
+            for marker in filter(is_omission_marker, self.indexes(collection)):
+                if marker["name"] not in marker_names:  # the application has dropped or changed its index
+                    self._drop_index(collection, marker["name"])
+            existing = self.indexes(collection)
+            existing_names = {index["name"] for index in existing}
+            for index in find_uncopied(list_copyable(indexes), existing):
+                if omission_marker(index)["name"] in existing_names:
+                    continue
+                if reason := self._copy_index(collection, index, reserved_count):
+                    log.warning("%s goes without the index %s: %s", collection, index["name"], reason)
 
-    def _build_indexes(self, collection: str, indexes: Sequence[Index], ignored_codes: Sequence[int] = ()) -> None:
+    def _copy_index(self, collection: str, index: Index, reserved_count: int) -> str:
+        """Build the copy of an index. Return why that is not possible, or ""."""
+        if len(self.indexes(collection)) + reserved_count >= INDEXES_MAX:
+            return f"a collection can have only {INDEXES_MAX} indexes"
+        ignored_codes = (*_INDEX_CONFLICTS, _CANNOT_CREATE_INDEX, *UNFIT_CODES)
+        code = self._build_indexes(collection, [lookup_copy(index)], ignored_codes)
+        if code in UNFIT_CODES:
+            self._build_indexes(collection, [omission_marker(index)])
+            return f"in some of its documents, {describe_code(code)}"
+        if code:
+            return "MongoDB does not allow it beside the indexes that the collection has"
+        return ""
+
+    def _build_indexes(self, collection: str, indexes: Sequence[Index], ignored_codes: Sequence[int] = ()) -> int:
+        """Build indexes. Return 0, or the one of `ignored_codes` with which that has failed."""
         database = self.writable_collection(collection).database
         command = {"createIndexes": collection, "indexes": indexes, **majority_quorum(database)}
-        database.command(command, allowable_errors=ignored_codes)
+        return int(database.command(command, allowable_errors=ignored_codes).get("code", 0))
 
     def newest_time(self, collection: str, time_field: TimeField) -> datetime | None:
         """Return the newest time of a document. Undated ones are ignored."""
@@ -387,7 +431,7 @@ class MongoDatabase:
     def insert_missing(self, collection: str, batch: RawBatch) -> int:
         """Insert the documents whose `_id` does not exist yet, never overwriting; return how many.
 
-        The count is a lower bound: after a broken connection, the driver's retry finds its own earlier inserts.
+        The count is a lower bound: after a broken connection or a dropped index, a retry finds the earlier inserts.
 
         Raises:
             AlreadyExists: another unique index rejects a document.
@@ -399,8 +443,9 @@ class MongoDatabase:
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 self.pace(collection, len(part), part.size_bytes)
                 try:
-                    documents = map(RawBSONDocument, part.documents())
-                    target.insert_many(documents, ordered=False, bypass_document_validation=bypasses)
+                    documents = list(map(RawBSONDocument, part.documents()))
+                    insert = partial(target.insert_many, documents, ordered=False, bypass_document_validation=bypasses)
+                    self._write_despite_copied_indexes(collection, insert)
                     inserted += len(part)
                 except BulkWriteError as exc:
                     inserted += _inserted_count(exc)
@@ -420,7 +465,40 @@ class MongoDatabase:
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 self.pace(collection, len(part), part.size_bytes)
                 pairs = zip(map(id_filter, document_ids(part)), map(Replacement, part.documents()), strict=True)
-                target.bulk_write([ReplaceOne(key, body, upsert=True) for key, body in pairs], ordered=False)
+                requests = [ReplaceOne(key, body, upsert=True) for key, body in pairs]
+                self._write_despite_copied_indexes(collection, partial(target.bulk_write, requests, ordered=False))
+
+    def _write_despite_copied_indexes(self, collection: str, write: Callable[[], object]) -> None:
+        """Run an idempotent bulk write. In a collection of ours, drop each index that cannot hold a document.
+
+        The next installation builds those again that the application still has, unless the documents do not fit them.
+
+        Raises:
+            PermanentError: an index of the application's own collection cannot hold a document.
+        """
+        has_retried = False
+        for _ in range(INDEXES_MAX):
+            try:
+                write()
+                return
+            except BulkWriteError as exc:
+                unfit = [error for error in exc.details["writeErrors"] if error["code"] in UNFIT_CODES]
+                if not unfit:
+                    raise
+                existing = self.indexes(collection)
+                refusal = find_refusal(unfit[0], existing)
+                if refusal is None:
+                    if has_retried:
+                        raise
+                    has_retried = True  # a concurrent move may have dropped the index
+                    continue
+                if all(index["key"] != MARKER_INDEX["key"] for index in existing):
+                    hint = "Drop or change that index, and run the command again."
+                    raise PermanentError("write to", collection, f"a document is refused by {refusal}", hint) from None
+                log.warning("a document for %s is refused by %s, so that index is dropped there", collection, refusal)
+                for name in refusal.index_names:
+                    self._drop_index(collection, name)
+        write()
 
     def copy_documents(self, collection: str, into: str, batch: RawBatch, condition: Filter) -> None:
         """Copy the present versions of a batch's documents inside the server, if they match `condition`.

@@ -6,6 +6,7 @@ the application's, by which `hint`, `dropIndexes` and `collMod` select an index.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,7 +19,12 @@ MARKER_FIELD = "_tiering"
 MARKER_INDEX: Index = {"name": "tiering_collection", "key": {MARKER_FIELD: 1}, "sparse": True}
 """An empty index that records a whole collection as ours. It goes with the collection into every dump and copy."""
 
+INDEXES_MAX = 64
+"""MongoDB's limit for one collection."""
+
 _PARTIAL = "partialFilterExpression"
+_OMISSION_PREFIX = "tiering_without_"
+_UNCOPIED_OPTIONS = ("v", "ns", "unique", "prepareUnique", "expireAfterSeconds")
 
 
 def dataset_indexes(dataset: Dataset) -> list[Index]:
@@ -83,6 +89,53 @@ def find_missing(wanted: Sequence[Index], existing: Sequence[Index]) -> list[Ind
     usable = [index for index in existing if is_own(index) or not (index.get("sparse") or index.get("hidden"))]
     contents = [_content(index) for index in usable if index not in ambiguous]
     return [index for index in wanted if _content(index) not in contents]
+
+
+def find_hidden(wanted: Sequence[Index], existing: Sequence[Index]) -> list[Index]:
+    """List our hidden indexes that are wanted, and for which no visible one can stand in."""
+    visible = [index for index in existing if not index.get("hidden")]
+    lacking = [_content(index) for index in find_missing(wanted, visible)]
+    return [index for index in existing if index.get("hidden") and is_own(index) and _content(index) in lacking]
+
+
+def list_copyable(existing: Sequence[Index]) -> list[Index]:
+    """List the application's indexes, apart from the one on `_id`."""
+    return [index for index in existing if not is_own(index) and list(index["key"]) != ["_id"]]
+
+
+def lookup_copy(index: Index) -> Index:
+    """Specify the copy of an application's index, which serves only lookups.
+
+    A TTL would delete documents behind the ledger's back. Uniqueness would stop a move as soon as an application
+    has reused the value of a document that had left.
+    """
+    return {name: value for name, value in index.items() if name not in _UNCOPIED_OPTIONS}
+
+
+def find_uncopied(originals: Sequence[Index], existing: Sequence[Index]) -> list[Index]:
+    """List the application's indexes that another collection has neither by name nor by key."""
+    names = {index["name"] for index in existing}
+    contents = [_lookup_content(index) for index in existing if not is_own(index)]
+    return [index for index in originals if index["name"] not in names and _lookup_content(index) not in contents]
+
+
+def _lookup_content(index: Index) -> object:
+    return _content(index), index.get("collation"), index.get("sparse")
+
+
+def omission_marker(index: Index) -> Index:
+    """Specify the empty index which records that a collection's documents do not fit an index.
+
+    Without it, every run would scan the collection to find that out again. A changed index has another marker.
+    """
+    options = sorted((name, repr(value)) for name, value in lookup_copy(index).items() if name != "hidden")
+    name = _OMISSION_PREFIX + hashlib.sha256(repr(options).encode()).hexdigest()[:16]
+    return {"name": name, "key": {f"_{name}": 1, MARKER_FIELD: 1}, "sparse": True}
+
+
+def is_omission_marker(index: Index) -> bool:
+    """Return whether an index is an `omission_marker`."""
+    return is_own(index) and index["name"].startswith(_OMISSION_PREFIX)
 
 
 def _content(index: Index) -> object:
