@@ -11,6 +11,7 @@ import typer
 from tiering.cli import gateway, output
 from tiering.cli.common import At, Json, actor, parse_bound, parse_time_option
 from tiering.context import open_current_stores
+from tiering.model import Form
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def untier(
     _emit_units({"dry_run": dry_run}, "would come back" if dry_run else "brought back", units, as_json)
     if not dry_run:
         output.note(f"The range stays hot until `tiering untier {dataset} --resume-tiering`.")
-    output.exit_on_problems(_describe_problems(units))
+    output.exit_on_problems(_describe_problems(units, is_table=target.form is Form.TABLE))
 
 
 def withheld(
@@ -120,7 +121,7 @@ def withheld(
             title = f"{verb}: {plural(change.row_count, 'row')}; brought back"
             _emit_units({verb: change.row_count, "trash": change.trash_tables}, title, change.units, as_json)
             output.notes(f"The old rows are in {table} for two weeks." for table in change.trash_tables)
-            output.notes(_describe_problems(change.units))
+            output.notes(_describe_problems(change.units, is_table=True))
             return
         count, result = read_withheld(stores, target, where or "true", None if out else limit)
     if out:
@@ -157,11 +158,12 @@ def _emit_units(document: dict[str, object], title: str, units: list[TieredUnit]
         output.note(f"ON DELETE CASCADE removed {removed}, kept in {handover.trash_table} for two weeks.")
 
 
-def _describe_problems(units: list[TieredUnit]) -> list[str]:
+def _describe_problems(units: list[TieredUnit], *, is_table: bool) -> list[str]:
     problems = []
     for entry in (entry for entry in units if entry.problem):
         problems.append(f"{entry.unit.name} is {'partly' if entry.returned_count else 'not'} back: {entry.problem}")
-    if names := sorted({entry.unit.dataset for entry in units if entry.handover.withheld_count}):
+    names = sorted({entry.unit.dataset for entry in units if entry.handover.withheld_count})
+    if names and is_table:  # the problem of a collection's unit has its own hint
         commands = ", ".join(f"`tiering withheld {name}`" for name in names)
         problems.append(f"HINT: List, export, correct or drop the withheld rows with {commands}.")
     return problems

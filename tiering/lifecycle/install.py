@@ -17,7 +17,8 @@ import tiering.sql
 from tiering import errors
 from tiering.lifecycle.definitions.check import DefinitionCheck, require_definition, require_free_names
 from tiering.lifecycle.definitions.pin import apply_edits, apply_table_edits, pin_definition
-from tiering.lifecycle.documents import locations, times
+from tiering.lifecycle.documents import times
+from tiering.lifecycle.documents.indexes import install_indexes
 from tiering.lifecycle.documents.ownership import mark_collections, require_tierable_collection
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.planning.hot_survey import count_late_rows, read_grid
@@ -55,7 +56,6 @@ from tiering.stores.ledger.columns import (
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import count_overlapping_units
-from tiering.stores.mongo.indexes import dataset_indexes, is_own
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, footprint, late_guard, partitions
 from tiering.stores.postgres.connection import (
@@ -226,13 +226,7 @@ def _install_collections(stores: Stores, dataset: Dataset, check: DefinitionChec
         apply_edits(stores, dataset, check, column_types={})
     times.forget_formats(stores, dataset)
     mark_collections(stores, dataset, ownership)
-    hot = locations.hot_collection(stores, dataset)
-    warm = locations.warm_collection(stores, dataset)
-    if dataset.collection:
-        indexes = [index for index in hot.documents.indexes(hot.collection) if not is_own(index)]
-        warm.documents.copy_indexes(warm.collection, indexes)
-    for place in (hot, warm):
-        place.documents.create_indexes(place.collection, dataset_indexes(dataset))
+    install_indexes(stores, dataset)
     identity = stores.hot_documents.collection_uuid(dataset.hot_collection)  # the collection may be new
     pin_definition(stores, dataset, replace(check, present=replace(check.present, source_identity=identity)))
     return document_columns(dataset)
