@@ -50,6 +50,33 @@ BEGIN
         USING ERRCODE = 'serialization_failure', HINT = 'Retry the transaction.';
 END $body$;
 
+-- Called if a dataset has no rule. It returns in a database that was loaded from `pg_dump --schema-only`, which has the
+-- triggers and the moved ranges, but no moved row to guard. In any other database it raises.
+CREATE OR REPLACE FUNCTION tiering.require_schema_only_copy(of_dataset text) RETURNS void LANGUAGE plpgsql AS $body$
+DECLARE
+    has_moved boolean := EXISTS (SELECT FROM tiering.late_unit WHERE dataset = of_dataset)
+                         OR EXISTS (SELECT FROM tiering.hot_mark);
+BEGIN
+    -- The ledger may be in another database.
+    IF NOT has_moved AND to_regclass('tiering.unit') IS NOT NULL THEN
+        has_moved := EXISTS (SELECT FROM tiering.unit WHERE dataset = of_dataset);
+    END IF;
+    IF has_moved THEN
+        RAISE EXCEPTION 'cannot write to %: rows have left the hot tier, but tiering.late_rule has no row for it',
+            of_dataset USING ERRCODE = 'object_not_in_prerequisite_state', HINT = 'Run `tiering install`.';
+    END IF;
+    -- A snapshot from before the installation sees no rule either. Only a unique index shows that row to it: the
+    -- INSERT then fails with a serialization failure. Otherwise it is rolled back.
+    IF current_setting('transaction_isolation') NOT LIKE 'read %' THEN
+        BEGIN
+            INSERT INTO tiering.late_rule VALUES (of_dataset, '', '{}', false, 0, '{}', '{}') ON CONFLICT DO NOTHING;
+            RAISE no_data_found;
+        EXCEPTION WHEN no_data_found THEN
+            NULL;
+        END;
+    END IF;
+END $body$;
+
 -- Find the current row with the key of `probe`. `place` is late (only `with_late`), stored (the row is in `older`),
 -- none, or unknown if PostgreSQL cannot read the unit from here.
 CREATE OR REPLACE FUNCTION tiering.find_older(
@@ -242,7 +269,11 @@ DECLARE
     cause    text;
     remedy   text;
 BEGIN
-    SELECT * INTO STRICT rule FROM tiering.late_rule WHERE dataset = TG_ARGV[0];
+    SELECT * INTO rule FROM tiering.late_rule WHERE dataset = TG_ARGV[0];
+    IF NOT FOUND THEN
+        PERFORM tiering.require_schema_only_copy(TG_ARGV[0]);
+        RETURN NEW;
+    END IF;
     GET DIAGNOSTICS context = PG_CONTEXT;
     context := substr(context, length(split_part(context, E'\n', 1)) + 2);
     verdict := tiering.late_statement(context, TG_RELID, rule, writer[2:]);
@@ -314,7 +345,11 @@ DECLARE
     cause   text;
     remedy  text;
 BEGIN
-    SELECT * INTO STRICT rule FROM tiering.late_rule WHERE dataset = TG_ARGV[0];
+    SELECT * INTO rule FROM tiering.late_rule WHERE dataset = TG_ARGV[0];
+    IF NOT FOUND THEN
+        PERFORM tiering.require_schema_only_copy(TG_ARGV[0]);
+        RETURN CASE TG_OP WHEN 'DELETE' THEN OLD ELSE NEW END;
+    END IF;
     -- A generated column is not yet computed in NEW, so any other column may change it.
     IF TG_OP = 'UPDATE' AND (SELECT bool_and(to_jsonb(OLD) -> name = to_jsonb(NEW) -> name)
         FROM (SELECT *, bool_or(is_generated AND stored = ANY (rule.key)) OVER () AS is_computed

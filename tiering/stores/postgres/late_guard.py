@@ -39,6 +39,8 @@ TRIGGER_PREFIX = "zz_tiering_"
 Bounds = tuple[datetime, datetime]
 
 _INITIAL = "SELECT attnum, name, type, initial FROM tiering.late_columns(%s::regclass, %s::regclass, 0, '{}')"
+_IS_RECORDED = """SELECT FROM tiering.late_rule WHERE dataset = %(dataset)s
+                  UNION ALL SELECT FROM tiering.late_unit WHERE dataset = %(dataset)s LIMIT 1"""
 
 
 def bypass_guard(connection: Connection) -> None:
@@ -52,6 +54,9 @@ def install(connection: Connection, dataset: Dataset, columns: Sequence[Column],
     if partitions.read_comment(connection, "tiering.late_rule") != (version := _digest(script)):
         execute(connection, script)
         execute_format(connection, "COMMENT ON TABLE {} IS {}", "tiering.late_rule", sql.Literal(version))
+    if not fetch(connection, _IS_RECORDED, {"dataset": dataset.name}):
+        # A schema dump brings the original's moved ranges along. The caller adds those of this database's ledger.
+        _change_moved_ranges(connection, dataset.name, "*", [])
     parent = partitions.hot_parent(dataset)
     column_names = {number: name for number, name, _, _ in partitions.numbered_columns(connection, parent)}
     defaults = {c.name: c.initial_default for c in columns if c.initial_default is not None}
@@ -156,7 +161,7 @@ def multirange(ranges: Collection[Bounds]) -> sql.Composed:
 
 
 def _change_moved_ranges(connection: Connection, dataset: str, operator: str, ranges: Collection[Bounds]) -> None:
-    """Add ranges to the moved ones (`+`) or subtract them (`-`)."""
+    """Add ranges to the moved ones (`+`), subtract them (`-`), or keep only them (`*`)."""
     take_advisory_lock(connection, Lock.MOVED_RANGES.format(dataset))
     function = _moved_function(dataset)
     exists = fetch_value(connection, "SELECT to_regprocedure(%s) IS NOT NULL", (function.as_string(connection),))
