@@ -57,6 +57,14 @@ def test_the_window_keeps_a_base_of_each_quality():
     assert expired(entries, [wal(90, 1000)], HOUR) == {"a", "b"}
 
 
+def test_the_window_keeps_a_good_base_and_its_wal_beside_the_base_in_doubt():
+    good = entry("good", 100, 110, hours=-5)
+    newer = entry("newer", 300, 310, hours=-3)
+    logs = [wal(90, 200), wal(200, 1000)]
+    assert expired([good, newer], logs, HOUR) == {"good", "90-200"}
+    assert expired([good, replace(newer, has_failed_test_restore=True)], logs, HOUR) == set()
+
+
 def test_each_loss_keeps_its_last_backup_and_the_last_proven_one():
     entries = [old("a", 6), old("b", 5), old("c", 4, state=BackupState.UPLOADED), old("d", 3), old("e", 2)]
     assert expired(entries, good_backup_ids=["c", "e"]) == {"a", "d"}

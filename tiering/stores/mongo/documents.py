@@ -465,7 +465,7 @@ class MongoDatabase:
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 self.pace(collection, len(part), part.size_bytes)
                 pairs = zip(map(id_filter, document_ids(part)), map(Replacement, part.documents()), strict=True)
-                requests = [ReplaceOne(key, body, upsert=True) for key, body in pairs]
+                requests: list[Any] = [ReplaceOne(key, body, upsert=True) for key, body in pairs]
                 self._write_despite_copied_indexes(collection, partial(target.bulk_write, requests, ordered=False))
 
     def _write_despite_copied_indexes(self, collection: str, write: Callable[[], object]) -> None:
