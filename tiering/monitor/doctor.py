@@ -60,6 +60,7 @@ from tiering.monitor.replication import check_replication
 from tiering.monitor.restores import check_restores
 from tiering.monitor.running_cost import check_backup_traffic
 from tiering.monitor.schedules import check_schedules
+from tiering.monitor.sql_settings import check_sql_settings
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.monitor.subjects import check_subjects
 from tiering.policy.lint import LintSeverity
@@ -149,6 +150,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from _run_check("policy", partial(check_mongo_recovery, settings))
         yield from _run_check("policy", partial(check_restores, settings))
         if is_installed:
+            yield from _run_check("ledger", partial(check_sql_settings, stores))
             yield from _run_check("policy", partial(check_backup_traffic, settings, stores))
         yield from check_schedules(stores, settings.policies)
 

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from pydantic import TypeAdapter, ValidationError
 
 from tiering.errors import CorruptCopy, Unsupported
+from tiering.model.time_settings import TimeSettings
 
 FORMAT_VERSION = 1
 TIMESCALE = "timescaledb"
@@ -61,6 +62,7 @@ class DumpedDatabase:
         roles: the roles that own something, have a privilege, or are named by a policy.
         owners: the kind, name and owner of each object.
         settings: the role, or "" for all roles, and the `name=value` of each setting in this database.
+        times: those of a new session, under which the rows have met their constraints. Releases up to 0.7 have None.
     """
 
     name: str
@@ -75,6 +77,15 @@ class DumpedDatabase:
     roles: list[str]
     owners: list[tuple[str, str, str]]
     settings: list[tuple[str, str]]
+    times: TimeSettings | None = None
+
+    @property
+    def restore_settings(self) -> dict[str, str]:
+        """The settings that the rows need in order to meet their CHECK constraints again."""
+        if self.times:
+            return {"TimeZone": self.times.time_zone, "DateStyle": self.times.date_style}
+        pairs = [setting.split("=", 1) for role, setting in self.settings if not role]
+        return {name: value for name, value in pairs if name in ("TimeZone", "DateStyle")}
 
     @property
     def has_timescale(self) -> bool:

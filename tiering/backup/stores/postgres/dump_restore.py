@@ -27,8 +27,10 @@ from tiering.backup.stores.postgres.dump_destination import (
 from tiering.backup.stores.postgres.dump_programs import DumpArchive, list_definitions
 from tiering.backup.stores.postgres.dump_snapshot import describe_database, hash_tables
 from tiering.backup.stores.postgres.programs import PgTools
+from tiering.model.time_settings import SqlSettings
 from tiering.stores.postgres.connection import Postgres, classify_sqlstate, execute, fetch, fetch_value, map_errors
 from tiering.stores.postgres.restore_settings import UNFINISHED_SCHEMA
+from tiering.stores.postgres.time_settings import read_database_times
 
 SCRATCH_HINT = "Set TIERING_SCRATCH_PG_URL to a server like the original, with a role that may create its extensions."
 _PAUSE_JOBS = """SELECT {0}.alter_job(job_id, scheduled => false) FROM timescaledb_information.jobs
@@ -121,7 +123,7 @@ def restore_dump(
         # A single transaction rolls back on failure, but holds a lock on every object that it creates.
         has_locks = len(dumped.tables) * _LOCKS_PER_TABLE < fetch_value(connection, _LOCKS_MAX)
         strict_options = [*options, "--single-transaction"] if has_locks else options
-        preamble = _SKIP_TRIGGERS if provider.has_triggers else ""
+        preamble = _build_preamble(connection, dumped, skips_triggers=provider.has_triggers)
         failures = archive.run_entries(required, url, connection, strict_options, is_strict=True, preamble=preamble)
         if failures:
             is_same_version = connection.server_version // 10_000 == dumped.major_version
@@ -143,6 +145,14 @@ def restore_dump(
         remarks += _restore_settings(connection, dumped, use)
         execute(connection, f"DROP SCHEMA {UNFINISHED_SCHEMA}")
     return list(dict.fromkeys(remarks))
+
+
+def _build_preamble(connection: Connection, dumped: DumpedDatabase, *, skips_triggers: bool) -> str:
+    """Return the statements that prepare the restoring session."""
+    statements = [_SKIP_TRIGGERS] if skips_triggers else []
+    for name, value in dumped.restore_settings.items():
+        statements.append(sql.SQL("SET {} = {}").format(sql.Identifier(name), sql.Literal(value)).as_string(connection))
+    return "; ".join(statements)
 
 
 def _describe_provider(provider: ProviderSchemas, dumped: DumpedDatabase) -> list[str]:
@@ -268,6 +278,11 @@ def _restore_settings(connection: Connection, dumped: DumpedDatabase, use: DumpU
     collation = fetch_value(connection, "SELECT datcollate FROM pg_database WHERE datname = current_database()")
     if collation != dumped.collation:
         yield f"the collation is {collation} instead of {dumped.collation}"
+    is_zone_restored = any(setting.startswith("TimeZone=") for _, setting in dumped.settings)
+    if use is DumpUse.PRIMARY and dumped.times and not is_zone_restored:
+        times = read_database_times(connection)
+        if SqlSettings(times, dumped.times).has_other_zone:
+            yield f"the time zone is {times.time_zone} instead of {dumped.times.time_zone}"
     template = "SELECT pg_catalog.set_config({}, {}, true); ALTER {} DATABASE {} SET {} FROM CURRENT"
     for role, setting in dumped.settings:
         name, _, value = setting.partition("=")

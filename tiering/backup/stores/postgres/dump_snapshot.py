@@ -23,6 +23,7 @@ from tiering.backup.plan.dumps import BATCH_PARENT_PREFIX, DumpedDatabase, Dumpe
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.survey import read_ledger_state
 from tiering.stores.postgres.connection import Postgres, execute, fetch, take_advisory_lock
+from tiering.stores.postgres.time_settings import read_database_times
 
 LOCK_WAIT_SECONDS = 60
 ATTEMPTS = 10
@@ -182,6 +183,7 @@ def describe_database(connection: Connection, tiered_tables: Collection[str]) ->
         roles=[role for (role,) in fetch(connection, _ROLES)],
         owners=[row for row in fetch(connection, _OWNERS) if row[1] not in omitted_names],
         settings=fetch(connection, _SETTINGS),
+        times=read_database_times(connection),
     )
 
 
