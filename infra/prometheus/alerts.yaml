@@ -234,6 +234,15 @@ groups:
       summary: A table has gained an obstacle, so none of its units moves or expires.
       description: '`tiering doctor` has the remedy. Queries are not affected.'
       runbook: docs/runbooks/alerts.md#movespaused
+  - alert: WorkUnfinished
+    expr: tiering_unfinished_operations > 0
+    for: 300s
+    labels:
+      severity: warning
+    annotations:
+      summary: An update, delete, conversion, erasure or untier stopped halfway, and no run will finish it.
+      description: '`tiering status` names the operation, and says how to finish or abandon it; see docs/runbooks/alerts.md.'
+      runbook: docs/runbooks/alerts.md#workunfinished
   - alert: LakeObjectRepaired
     expr: tiering_repaired_objects > 0
     for: 0s

@@ -4,15 +4,12 @@ import re
 import shlex
 from contextlib import contextmanager
 
-import pytest
-
 from tests.deletion.notes import COLD, HOT, POLICY, TODAY, WARM, time_of
 from tests.deletion.stopped_moves import stores_of
 from tests.deletion.tiered_notes import TieredNotes
-from tests.deletion.tiered_prices import Interrupted, interrupt_update
+from tests.deletion.tiered_prices import interrupt_update
 from tests.support.setups.installation import Installation
 from tiering.context import reuse_stores
-from tiering.deletion import api, build_condition
 
 COLUMNS = "id int, ts timestamptz, person text, total numeric, status text, due date, updated_at timestamptz"
 ORDINARY = f"CREATE TABLE public.orders ({COLUMNS}, PRIMARY KEY (id, ts)); CREATE INDEX ON public.orders (ts)"
@@ -72,17 +69,6 @@ class Orders(Installation):
         with stores_of(self, "orders") as (stores, dataset):
             notes = TieredNotes(stores, dataset)
             return interrupt_update(notes, after_age, where="true", reason="", total="total / 2")
-
-    def interrupt_delete(self, where, name="orders"):
-        """Stop a delete behind its first unit."""
-
-        def stop(unit):
-            raise Interrupted
-
-        with stores_of(self, name) as (stores, dataset):
-            selection = api.select_rows(stores, dataset, build_condition(stores, dataset, where, TODAY).find_keys)
-            with pytest.raises(Interrupted):
-                api.delete(stores, selection, TODAY, "test", progress=stop)
 
 
 @contextmanager

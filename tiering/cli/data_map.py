@@ -43,6 +43,10 @@ def to_document(data_map: DatasetMap) -> dict[str, Any]:
         **counts,
         "moved_at": data_map.moved_at,
         "problem": data_map.problem,
+        "unfinished": [
+            {"kind": work.kind, "number": work.number or None, "cause": work.cause, "remedy": work.remedy}
+            for work in data_map.unfinished
+        ],
     }
 
 

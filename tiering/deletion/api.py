@@ -19,6 +19,7 @@ from tiering.deletion.children import delete_children, require_whole_family
 from tiering.deletion.condition import DeleteCondition
 from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
+from tiering.deletion.unfinished import close_deletes, running_delete
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle import Operation, begin_operation, invalidate_cache, kind_of, read_holds
@@ -53,6 +54,8 @@ class SelectedRows:
         recheck: whether each of a unit's keys has a row that can change, and it still satisfies the condition. If so,
             `find` is not repeated.
         had_late_rows: a selected row may have hidden a stored one, which shows again if it is deleted meanwhile.
+        identity: the condition as text. With it, a delete that stops halfway is reported until one with the same
+            identity finishes. It is empty for Tiering's own deletes, which their next run continues.
     """
 
     dataset: Dataset
@@ -63,6 +66,7 @@ class SelectedRows:
     span: plan.Span
     recheck: Callable[[Unit, Set[bytes]], bool] | None = None
     had_late_rows: bool = False
+    identity: str = ""
 
     def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
         """Summarise the selected rows, or these counts of deleted ones."""
@@ -107,7 +111,7 @@ def select_matching_rows(condition: DeleteCondition, rows_max: int | None = None
     """Like `select_rows`, for a SQL condition. Raises TooManyRows as soon as it has found more than `rows_max`."""
     selection = select_rows(condition.stores, condition.dataset, partial(condition.find_keys, rows_max=rows_max))
     # A later round only keeps keys that were selected here, so rows that are inserted meanwhile must not stop it.
-    return replace(selection, find=condition.find_keys)
+    return replace(selection, find=condition.find_keys, identity=condition.text.strip())
 
 
 def find_rows(stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)) -> SelectedRows:
@@ -189,6 +193,9 @@ def delete(
         if not selection.keys:
             if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
                 invalidate_cache(stores)  # an earlier delete may have been killed just before it did
+            if selection.identity:
+                with stores.warm.transaction("delete from", dataset.name) as connection:
+                    close_deletes(connection, dataset, selection.identity)
             return selection.summary()
         read_layout = cache(partial(record_layout, stores, actor=actor))
         for member in dataset.family:
@@ -196,10 +203,12 @@ def delete(
         details = details or MoveDetails()
         number = details.delete_number or draw_delete_number(stores)
         request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout, details)
-        counts = _delete_in_rounds(request, selection, progress)
-        with stores.warm.transaction("delete from", dataset.name) as connection:
-            summary = {"delete": request.number, "rows": counts.total(), "reason": reason}
-            append_audit(connection, actor, "delete-done", dataset.name, None, summary)
+        with running_delete(stores, dataset, number, selection.identity):
+            counts = _delete_in_rounds(request, selection, progress)
+            with stores.warm.transaction("delete from", dataset.name) as connection:
+                summary = {"delete": request.number, "rows": counts.total(), "reason": reason}
+                append_audit(connection, actor, "delete-done", dataset.name, None, summary)
+                close_deletes(connection, dataset, selection.identity)
     result = selection.summary(counts)
     until = add_span(now, stores.policies.undo_window)
     return replace(result, number=request.number, undo_until=until) if result.row_count else result

@@ -10,10 +10,21 @@ from datetime import datetime
 from tiering import errors
 from tiering.context import select_datasets
 from tiering.deletion.undo import list_deletes, undo_deletes
-from tiering.deletion.updates.undo import list_updates, undo_update
-from tiering.lifecycle import UndoableMove, cancel_expiries, list_undoable, nothing_to_undo_error, undo_moves
+from tiering.deletion.updates.api import list_update_trash
+from tiering.deletion.updates.undo import abandon_update, list_updates, undo_update
+from tiering.lifecycle import (
+    UndoableMove,
+    cancel_expiries,
+    list_stopped_work,
+    list_undoable,
+    nothing_to_undo_error,
+    undo_moves,
+)
 from tiering.lifecycle.integrity import warn_if_diverged
 from tiering.model import Dataset, Transition, Unit
+from tiering.model.unfinished import WorkKind
+from tiering.stores.ledger.unfinished import close_work
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 ProgressBar = Callable[[str, int], AbstractContextManager[Callable[[int, str], None]]]
@@ -65,7 +76,14 @@ def undo_selected(
     Raises:
         NotFound: the selected unit, delete or update has nothing to undo.
     """
-    selected_moves = _select_moves(stores, selection, now)
+    try:
+        selected_moves = _select_moves(stores, selection, now)
+    except errors.NotFound as exc:
+        # Otherwise work that changed no row, or whose trash is gone, could never be abandoned.
+        if _close_undone_work(stores, selection, actor):
+            hint = f"It had stopped halfway, and is no longer reported as unfinished. {exc.hint}"
+            raise errors.NotFound(exc.operation, exc.subject, exc.cause, hint) from None
+        raise
     results: list[UndoableMove] = []
     cancelled_count = 0
     # Children first: their rows return to the table with their parent's.
@@ -77,7 +95,41 @@ def undo_selected(
             moves = _select_earlier_moves(stores, dataset, selection, outcomes, now) if selection.since else []
         if selection.only_expiries:
             cancelled_count += cancel_expiries(stores, dataset, now, actor, reason)
+    _close_undone_work(stores, selection, actor, results)
     return results, cancelled_count
+
+
+def _close_undone_work(
+    stores: Stores, selection: UndoSelection, actor: str, results: Sequence[UndoableMove] = ()
+) -> bool:
+    """Stop reporting the selected deletes and updates of which nothing is left to undo. Return whether any was."""
+    numbers = {selection.delete_number, selection.update_number, *(move.delete or move.update for move in results)}
+    numbers.discard(None)
+    has_closed = False
+    for work in list_stopped_work(stores, select_datasets(stores.policies, selection.dataset)) if numbers else ():
+        if work.number not in numbers or work.kind not in (WorkKind.DELETE, WorkKind.UPDATE, WorkKind.UNDO_UPDATE):
+            continue
+        dataset = stores.policies.dataset(work.dataset)
+        if work.number in _list_standing_numbers(stores, dataset):
+            continue
+        if work.kind is not WorkKind.DELETE:
+            abandon_update(stores, dataset, work.number, actor)
+        with stores.warm.transaction("undo", dataset.name) as connection:
+            close_work(connection, work)
+            append_audit(connection, actor, "close-unfinished", dataset.name, None, {work.kind: work.number})
+        has_closed = True
+    return has_closed
+
+
+def _list_standing_numbers(stores: Stores, dataset: Dataset) -> set[int | None]:
+    """List the deletes and updates with a unit that no undo has reached. Rows that one has skipped do not count."""
+    numbers: set[int | None] = set()
+    for member in dataset.family:
+        numbers.update(entry.delete for entry in list_deletes(stores, member))
+    for _, move in list_update_trash(stores, dataset):
+        if not move.details.skipped_count:
+            numbers.add(move.details.delete_number)
+    return numbers
 
 
 def _select_moves(stores: Stores, selection: UndoSelection, now: datetime) -> list[UndoableMove]:

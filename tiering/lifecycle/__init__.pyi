@@ -74,6 +74,8 @@ from .undo.undo_requests import list_undoable as list_undoable
 from .undo.undo_requests import nothing_to_undo_error as nothing_to_undo_error
 from .undo.undo_requests import undo_moves as undo_moves
 from .undo.undo_unit import return_to_superseded as return_to_superseded
+from .unfinished import list_stopped_work as list_stopped_work
+from .unfinished import warn_of_stopped_work as warn_of_stopped_work
 from .untier.api import TieredUnit as TieredUnit
 from .untier.api import list_kept_ranges as list_kept_ranges
 from .untier.api import list_tiered_units as list_tiered_units

@@ -53,6 +53,7 @@ from tiering.monitor.stores.collectors import (
     collect_postgres,
 )
 from tiering.monitor.thresholds import load_alert_rules
+from tiering.monitor.unfinished import collect_unfinished_work
 from tiering.monitor.web import MonitorServer
 from tiering.policy import trading_names
 from tiering.process.service import Reporter, Service
@@ -107,6 +108,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
         checks: list[Check] = [
             ("the datasets", partial(_collect_data, settings, stores, FreshnessTracker()), DATA_POLLS),
             ("the ledger", partial(collect_quarantines, stores), MINUTE_POLLS),
+            ("unfinished work", partial(collect_unfinished_work, stores), MINUTE_POLLS),
             ("the tables' obstacles", partial(collect_obstacles, stores), DATA_POLLS),
             ("the lake's objects", partial(collect_damage, stores), DATA_POLLS),
             ("the high-water marks", partial(collect_divergences, stores), DATA_POLLS),

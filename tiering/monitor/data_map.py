@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tiering import errors
-from tiering.lifecycle import select_holds
+from tiering.lifecycle import list_stopped_work, select_holds
 from tiering.model import State
 from tiering.monitor.hot_tiers import hot_tier_of, measure_child_table
 from tiering.monitor.plan.data_map import DatasetMap, add_child_rows, overlay_units, to_units
@@ -44,6 +44,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
             failures[dataset.name] = exc
     holds = stores.ledger.holds()
     quarantined = stores.ledger.moves(None, [State.QUARANTINED])
+    stopped_work = list_stopped_work(stores, datasets)
     maps = []
     # The ledger is read last, so that a unit that moves meanwhile is found at its new location.
     with stores.warm.transaction("read", "the ledger", read_only=True) as connection:
@@ -67,6 +68,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
                     problem=failure.cause if failure and not is_unused else "",
                     conflict_count=read_conflict_count(connection, name) if dataset.hot == "mongodb" else 0,
                     moved_at=last_moved_at(connection, name),
+                    unfinished=tuple(work for work in stopped_work if work.dataset == name),
                 )
             )
     by_name = {data_map.dataset.name: data_map for data_map in maps}

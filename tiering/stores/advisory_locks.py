@@ -29,6 +29,7 @@ class Lock(StrEnum):
     SHRINK = "tiering.shrink"
     UNTIER = "tiering.untier {}"
     CONVERT = "tiering.convert {}"
+    DELETE = "tiering.delete {}"  # by its number; it excludes nothing, and only shows that the delete is running
     STAGE_TABLE = "tiering.fill {}"
     HEARTBEAT = "tiering.heartbeat"
     SIDE_COPY = "tiering.kept side copy"  # shared by the keepers of side copies, and awaited by an erasure

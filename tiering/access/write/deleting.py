@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -85,6 +86,7 @@ class Deleter:
             if dry_run:
                 api.require_unprotected(stores, selection, now)
                 return selection.summary()
+            selection = replace(selection, identity=repr((begin.isoformat(), end.isoformat(), where)))
             return api.delete(stores, selection, now, f"access on {socket.gethostname()}", reason)
 
         task = asyncio.ensure_future(self._blocking.write(run_delete))

@@ -28,10 +28,13 @@ from tiering.lifecycle.schema import read_change_state
 from tiering.lifecycle.tables import map_trashed_columns
 from tiering.model import Dataset, Tier
 from tiering.model.migration import OpenUpdate
+from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.policy.spans import add_span
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.unfinished import open_work
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -99,7 +102,12 @@ def undo_update(
         for entry, move in zip(entries, moves, strict=True):
             results.append(entry if entry.refusal else _undo_unit(request, entry, move, suppress))
             progress(entry.unit)
-        set_open_update(stores, dataset, None, partial(_record_undo, request, results, moves))
+        # An interrupted update is closed even if units are left, so that it cannot block all others. It is then still
+        # reported, as an unfinished undo.
+        undone_begins = {result.begin for result in results if not result.refusal}
+        units_left = [e for e in list_updates(stores, dataset) if e.update == number and e.begin not in undone_begins]
+        stays_unfinished = other is not None and other.number == number and bool(units_left)
+        set_open_update(stores, dataset, None, partial(_record_undo, request, results, moves, stays_unfinished))
     return results
 
 
@@ -202,8 +210,16 @@ def _lost_trash_error(move: MoveRecord) -> errors.NotFound:
 
 
 def _record_undo(
-    request: DeleteRequest, results: Sequence[UndoableMove], moves: Sequence[MoveRecord], connection: Connection
+    request: DeleteRequest,
+    results: Sequence[UndoableMove],
+    moves: Sequence[MoveRecord],
+    stays_unfinished: bool,
+    connection: Connection,
 ) -> None:
+    if stays_unfinished:
+        name = request.dataset.name
+        work = UnfinishedWork(WorkKind.UNDO_UPDATE, name, moves[0].details.delete_number)
+        open_work(connection, work, Lock.CONVERT.format(name))
     for result, move in zip(results, moves, strict=True):
         if result.refusal:
             continue
@@ -214,6 +230,14 @@ def _record_undo(
         else:
             takeover.mark_rows_restored(connection, move, result.row_count)
         append_audit(connection, request.actor, "undo", move.unit.dataset, move.unit.begin, details)
+
+
+def abandon_update(stores: Stores, dataset: Dataset, number: int, actor: str) -> None:
+    """Close an interrupted update of which the trash has nothing to restore. Raises as `begin_operation`."""
+    with begin_operation(stores, Operation.UNDO_UPDATE, actor, [dataset]):
+        update = read_change_state(stores, dataset).open_update
+        if update and update.number == number:
+            set_open_update(stores, dataset, None, lambda _: None)
 
 
 def repeat_update(stores: Stores, dataset: Dataset, move: MoveRecord, now: datetime, actor: str) -> bool:

@@ -26,6 +26,7 @@ from tiering.lifecycle.schema.columns import ColumnLayout, column_aligner, read_
 from tiering.lifecycle.schema.dropped_tables import find_lost_columns
 from tiering.model import Column, Dataset, Tier
 from tiering.model.migration import LOST, REPLACED, ChangeKind, MigrationState, SampledRow, ValueChange
+from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.stores.ledger import table_evidence as ledger
 from tiering.stores.ledger.columns import identify_columns, relabel_initial_default, table_identity, without_timeline
 from tiering.stores.opening import Stores
@@ -290,7 +291,8 @@ def _column_sql(column: Column) -> str:
 
 def describe_unfinished(dataset: Dataset) -> tuple[str, str]:
     """Return the cause and the remedy for a conversion that is running or was interrupted."""
-    return f"only some moved rows of {dataset.name} are converted", f"Run `tiering convert {dataset.name}` to finish."
+    work = UnfinishedWork(WorkKind.CONVERSION, dataset.name)
+    return work.cause, work.remedy
 
 
 def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[ValueChange]) -> tuple[str, str]:

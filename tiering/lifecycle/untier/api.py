@@ -10,7 +10,7 @@ MongoDB, each batch commits with a journal entry.
 
 Rows are written twice, in short transactions (lifecycle/tables/stage.py). A delete or an erasure does not wait for the
 load, but makes it start again. For a collection, a ledger transaction stays open while a unit loads. No scheduled run
-completes a killed untier.
+completes a killed untier, so it is reported until every unit of its range has returned (lifecycle/unfinished.py).
 
 Rejected alternatives:
 
@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, date, datetime, time, timedelta
 from functools import partial
 
 from tiering import errors
@@ -49,12 +49,15 @@ from tiering.lifecycle.untier.obstacles import find_untier_obstacles
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.model.kinds import select_by_kind
 from tiering.model.trash_name import GIVE_BACK
+from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.policy.obstacles import reject_blocking
 from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_range_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord, superseding_details
+from tiering.stores.ledger.unfinished import close_work, open_work, read_open_work
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.ledger.validations import forget_results
 from tiering.stores.opening import Stores
@@ -141,7 +144,9 @@ def untier_dataset(
                 prepare_return(stores, member, now, actor)
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=True)
         # The units are listed again, because a move may have begun before the range was marked.
-        return untier_units(stores, list_tiered_units(stores, dataset, begin, end), now, actor, progress)
+        results = untier_units(stores, list_tiered_units(stores, dataset, begin, end), now, actor, progress)
+        close_finished_untiers(stores, dataset)
+        return results
 
 
 def resume_tiering(
@@ -164,6 +169,7 @@ def resume_tiering(
                 hint = f"Run `tiering untier {dataset.name}` for that range, and correct or drop what it withholds."
                 raise errors.PermanentError("resume tiering of", entry.unit.name, "it has withheld rows", hint)
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=False)
+        close_finished_untiers(stores, dataset.root)
         return list_kept_ranges(stores, dataset)
 
 
@@ -207,6 +213,36 @@ def _set_kept_hot(
         for member in dataset.family:
             set_range_kept(connection, member.name, begin or EARLIEST, end or LATEST, is_kept=is_kept)
         append_audit(connection, actor, "keep-hot" if is_kept else "resume-tiering", dataset.name, begin, {"end": end})
+        if is_kept:
+            # Whole days, because a date in the advised command means the same in every time zone.
+            first_day = begin.astimezone(UTC).date() if begin else None
+            end_day = _day_at_or_after(end) if end else None
+            work = UnfinishedWork(WorkKind.UNTIER, dataset.name, begin=first_day, end=end_day)
+            open_work(connection, work, Lock.UNTIER.format(dataset.name))
+
+
+def _day_at_or_after(at: datetime) -> date | None:
+    last_day = (at - datetime.resolution).astimezone(UTC).date()
+    return last_day + timedelta(days=1) if last_day < date.max else None
+
+
+def close_finished_untiers(stores: Stores, dataset: Dataset) -> None:
+    """Stop reporting each untier whose units have all returned, or have been released to the policy again."""
+    with stores.warm.transaction("untier", dataset.name) as connection:
+        untiers = [work for work in read_open_work(connection, [dataset.name]) if work.kind is WorkKind.UNTIER]
+        ranges = kept_ranges(connection, dataset.name)
+    if not untiers:
+        return
+    awaited_units = []
+    for entry in list_tiered_units(stores, dataset):
+        if overlaps_any(entry.unit.begin, entry.unit.end, ranges):
+            awaited_units.append(entry.unit)
+    for work in untiers:
+        begin = datetime.combine(work.begin, time(), UTC) if work.begin else EARLIEST
+        end = datetime.combine(work.end, time(), UTC) if work.end else LATEST
+        if not any(unit.begin < end and begin < unit.end for unit in awaited_units):
+            with stores.warm.transaction("untier", dataset.name) as connection:
+                close_work(connection, work)
 
 
 def untier_units(

@@ -89,6 +89,7 @@ def change_withheld(
             row_count += count
             trash_tables += waiting.trash_tables.values()
             units += untier.untier_units(stores, [entry], now, actor, lambda unit, total: None)
+        untier.close_finished_untiers(stores, dataset.root)
     return WithheldChange(row_count, trash_tables, units)
 
 

@@ -149,6 +149,11 @@ ALERTS = (
     AlertRule("MovesPaused", "dataset_obstacles", 0.0, 0, AlertSeverity.WARNING,
           "A table has gained an obstacle, so none of its units moves or expires.",
           "`tiering doctor` has the remedy. Queries are not affected.", repeat_seconds=WEEK),
+    # The delay lets a flow retry its task, between whose attempts no process works on the operation.
+    AlertRule("WorkUnfinished", "unfinished_operations", 0.0, 300, AlertSeverity.WARNING,
+          "An update, delete, conversion, erasure or untier stopped halfway, and no run will finish it.",
+          "`tiering status` names the operation, and says how to finish or abandon it; see docs/runbooks/alerts.md.",
+          repeat_seconds=DAY),
     AlertRule("LakeObjectRepaired", "repaired_objects", 0.0, 0, AlertSeverity.WARNING,
           "A missing or damaged lake object was restored from another copy.",
           "No row is lost. Unless it follows a restore or failover, find out what deleted or changed the object.",

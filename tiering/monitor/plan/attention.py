@@ -76,12 +76,14 @@ def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
 
 
 def data_issues(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
-    """Report conflicts, quarantined units, and datasets that could not be read."""
+    """Report unfinished work, conflicts, quarantined units, and datasets that could not be read."""
     for problem in dict.fromkeys(data_map.problem for data_map in maps if data_map.problem):
         names = [data_map.dataset.name for data_map in maps if data_map.problem == problem]
         subject = plural(len(names), "dataset") if names[1:] else names[0]
         yield AttentionItem(CRITICAL, f"The hot tier of {subject} cannot be read", problem, CHECK_SERVERS)
     for data_map in maps:
+        for work in data_map.unfinished:
+            yield AttentionItem(WARNING, f"Unfinished {work.kind}", work.cause, work.remedy, alert="WorkUnfinished")
         if data_map.conflict_count:
             title = f"{plural(data_map.conflict_count, 'document')} in conflict"
             name = data_map.dataset.name

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from tiering.lifecycle.plan import tier_of
 from tiering.model import Dataset, Form, Residence, StorageClass, Tier
 from tiering.model.holds import Hold
+from tiering.model.unfinished import UnfinishedWork
 
 UNIT = np.dtype([(name, "i8") for name in ("begin", "end", "rows", "bytes", "stage")])
 """A unit, with its bounds in Unix time."""
@@ -87,6 +88,7 @@ class DatasetMap:
         problem: why its hot tier could not be read. `units` then has only what the ledger knows.
         conflict_count: its hot documents that must not replace their moved version, at the last check.
         moved_at: when its policy last moved any of its rows.
+        unfinished: the operations on it that stopped halfway.
     """
 
     dataset: Dataset
@@ -99,6 +101,7 @@ class DatasetMap:
     problem: str = ""
     conflict_count: int = 0
     moved_at: datetime | None = None
+    unfinished: Sequence[UnfinishedWork] = ()
 
     @cached_property
     def totals(self) -> dict[Tier, UnitTotal]:
@@ -121,7 +124,7 @@ class DatasetMap:
     @property
     def needs_attention(self) -> bool:
         """Whether `data_issues` has something to report."""
-        return bool(self.problem or self.conflict_count or self.quarantined)
+        return bool(self.problem or self.conflict_count or self.quarantined or self.unfinished)
 
     @property
     def is_wholly_held(self) -> bool:

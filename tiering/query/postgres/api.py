@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import cache
 
 import pyarrow as pa
 
+from tiering.lifecycle import warn_of_stopped_work
 from tiering.model import Dataset
 from tiering.policy.kinds import row_datasets
 from tiering.query.fetching import retry_after_moves
@@ -35,11 +38,13 @@ def query(stores: Stores, statement: str, options: QueryOptions) -> pa.Table:
         PermanentError: the temporary tables would exceed their limit.
         TieringError: as for `query.api.query`.
     """
+    options = replace(options, warn=cache(options.warn))  # an attempt repeats the warnings of the one before
 
     def attempt() -> pa.Table:
         if (result := query_live_views(stores, list_tiered_tables(stores), statement, options)) is not None:
             return result
         with _open_statement(stores, statement, {}, options) as (session, bound, sources):
+            warn_of_stopped_work(stores, [need.table.dataset for need in bound.needs], options.warn)
             load_tables(list(sources.values()), options.temp_mb_max)
             return convert_result(session.run(bound.columns), [column.type_oid for column in bound.columns])
 

@@ -1,0 +1,267 @@
+"""Work that stopped halfway is reported everywhere until its advice has been followed, and running work is not."""
+
+import subprocess
+import sys
+import urllib.request
+from contextlib import closing, contextmanager
+
+import psycopg2
+import pytest
+
+from tests.deletion.notes import DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
+from tests.deletion.orders import HALVE, Orders, list_commands, saved_orders
+from tests.lifecycle.saved_stores import SavedStores
+from tests.monitor.test_pages import serving, site_of, text_of
+from tests.support.growth import calls
+from tests.support.setups.few_datasets import without_mongo
+from tests.support.wait import wait_until
+from tiering.context import open_current_stores
+from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
+from tiering.settings import load_settings
+
+pytestmark = pytest.mark.slow
+UPDATE = "update", "orders", *HALVE
+DELETE = "delete", "orders", "--where", "person = 'anna'"
+UNTIER = "untier", "orders", "--from", "2024-01-01", "--to", "2024-03-15"
+ERASE = "erase", "--user", "anna", "--reason", "a request"
+AT_THE_WARM_UNIT = f"NEW.begin_at = '{time_of(WARM):%F} 00:00Z'"
+
+
+@pytest.fixture(scope="module")
+def saved_stores(stack, module_settings):
+    with closing(SavedStores(stack, without_mongo(module_settings))) as stores:
+        yield stores
+
+
+@pytest.fixture
+def orders(saved_stores, tmp_path):
+    with saved_orders(saved_stores, tmp_path) as site:
+        yield site
+
+
+@contextmanager
+def at_audit_row(site, condition, statement):
+    """Run a PL/pgSQL statement in the transactions that write such an audit row."""
+    script = f"""CREATE FUNCTION public.interfere() RETURNS trigger LANGUAGE plpgsql
+                     AS $$BEGIN {statement}; RETURN NEW; END$$;
+                 CREATE TRIGGER interfere BEFORE INSERT ON tiering.audit FOR EACH ROW WHEN ({condition})
+                     EXECUTE FUNCTION public.interfere()"""
+    site.sql(script, database="warm")
+    yield
+    site.sql("DROP FUNCTION public.interfere CASCADE", database="warm")
+
+
+def fail(site, words, condition=AT_THE_WARM_UNIT):
+    with at_audit_row(site, condition, "RAISE 'on purpose'"):
+        assert site.tiering(*words).code
+
+
+def kill(site, words, condition=AT_THE_WARM_UNIT):
+    """Kill a command halfway. Until then it is running, and must not be reported."""
+    locks = "SELECT FROM pg_locks l JOIN pg_database d ON d.oid = database WHERE datname = current_database()"
+    locks += " AND locktype = 'advisory'"
+    with (
+        at_audit_row(site, condition, "SET LOCAL lock_timeout = 0; PERFORM pg_advisory_xact_lock(42)"),
+        closing(psycopg2.connect(site.setting("warm_pg_url"))) as blocker,
+    ):
+        blocker.cursor().execute("SELECT pg_advisory_lock(42)")
+        with site.entered():
+            process = subprocess.Popen([sys.executable, "-m", "tiering.cli", *words], stdin=subprocess.DEVNULL)
+        try:
+            wait_until(lambda: process.poll() is not None or site.sql(f"{locks} AND NOT granted", database="warm"))
+            assert process.poll() is None
+            running_alerts = list_alerts(site)
+        finally:
+            process.kill()
+            process.wait()
+    wait_until(lambda: not site.sql(locks, database="warm"))
+    assert running_alerts == []
+
+
+def list_alerts(site):
+    from tiering.monitor.unfinished import collect_unfinished_work
+
+    with site.entered(), open_current_stores() as stores:
+        values = collect_unfinished_work(stores).values
+    return firing_keys(evaluate_rules(evaluate_rules({}, values, 0.0), values, 600.0))
+
+
+def list_unfinished(site):
+    datasets = site.ok("status", "--json").json["datasets"]
+    return [work for dataset in datasets for work in dataset["unfinished"]]
+
+
+def warnings_of(site, name="orders", engine="duckdb"):
+    return site.ok("query", f"SELECT count(*) FROM {name}", "--engine", engine).err
+
+
+def require_reported(orders, kind):
+    """Return the advice, which every report must have."""
+    [work] = list_unfinished(orders)
+    assert work["kind"] == kind
+    with orders.entered(), site_of(load_settings()) as (monitor, _), serving(monitor) as url:
+        overview = text_of(urllib.request.urlopen(url, timeout=600).read().decode())
+    assert work["cause"] in overview
+    doctor = orders.tiering("doctor", "--json").out
+    for text in (orders.ok("status").err, doctor, warnings_of(orders), warnings_of(orders, engine="postgres")):
+        assert text.count(work["cause"]) == 1
+        assert work["remedy"] in text
+    assert list_alerts(orders) == [("WorkUnfinished", "orders")]
+    return work["remedy"]
+
+
+def require_settled(orders):
+    assert list_unfinished(orders) == []
+    assert list_alerts(orders) == []
+    assert "finish" not in warnings_of(orders)
+    orders.compare()
+
+
+def test_a_killed_update_is_reported_until_it_is_run_again(orders):
+    kill(orders, UPDATE)
+
+    assert "run the update again" in require_reported(orders, "update")
+    orders.ok(*UPDATE)
+
+    orders.sql("UPDATE plain SET total = total / 2")
+    require_settled(orders)
+
+
+def test_a_killed_delete_is_reported_until_the_same_delete_finishes(orders):
+    kill(orders, DELETE)
+    orders.ok("delete", "orders", "--where", "id = 6")
+
+    assert "run the delete again" in require_reported(orders, "delete")
+    assert "anna" not in str(orders.sql("SELECT state FROM tiering.table_evidence"))
+    orders.ok(*DELETE)
+
+    orders.sql("DELETE FROM plain WHERE person = 'anna' OR id = 6")
+    require_settled(orders)
+
+
+def test_a_killed_untier_is_reported_until_it_is_run_again(orders):
+    kill(orders, UNTIER)
+
+    finish, _ = list_commands(require_reported(orders, "untier"))
+    orders.ok(*finish)
+
+    require_settled(orders)
+    assert orders.sql("TABLE orders ORDER BY id") == orders.sql("TABLE plain ORDER BY id")
+
+
+def test_a_killed_erasure_is_reported_until_it_is_run_again(orders):
+    kill(orders, ERASE, f"{AT_THE_WARM_UNIT} OR NEW.action = 'erase'")
+
+    [finish] = list_commands(require_reported(orders, "erasure"), ID="anna", REASON="a request")
+    orders.ok(*finish)
+
+    orders.sql("DELETE FROM plain WHERE person = 'anna'")
+    require_settled(orders)
+
+
+def test_a_killed_conversion_is_reported_until_it_is_finished(orders):
+    orders.both("UPDATE {} SET total = total * 100")
+    kill(orders, ("convert", "orders", "--set", "total = total * 100"))
+
+    [finish] = list_commands(require_reported(orders, "conversion"))
+    orders.ok(*finish)
+
+    require_settled(orders)
+
+
+@pytest.mark.parametrize("words", [UPDATE, DELETE, UNTIER], ids=lambda words: words[0])
+def test_failed_work_is_abandoned_as_advised(orders, words):
+    fail(orders, words)
+
+    [work] = list_unfinished(orders)
+    *finish, abandon = list_commands(work["remedy"])
+    if "its untier was interrupted" in (ran := orders.tiering(*abandon)).err:
+        orders.ok(*finish[0])
+        ran = orders.tiering(*abandon)
+
+    assert ran.code == 0, ran.err
+    require_settled(orders)
+
+
+@pytest.mark.parametrize("words", [UPDATE, DELETE], ids=lambda words: words[0])
+def test_work_that_changed_no_row_can_be_abandoned(orders, words):
+    fail(orders, words, "NEW.begin_at IS NOT NULL")
+
+    [abandon] = list_commands(list_unfinished(orders)[0]["remedy"])
+    assert "no longer reported" in orders.refused(*abandon)
+
+    require_settled(orders)
+
+
+def test_a_delete_that_failed_after_its_last_row_is_finished_by_one_that_finds_none(orders):
+    fail(orders, DELETE, "NEW.action = 'delete-done'")
+    assert list_unfinished(orders)
+
+    assert orders.ok(*DELETE, "--json").json["row_count"] == 0
+
+    orders.sql("DELETE FROM plain WHERE person = 'anna'")
+    require_settled(orders)
+
+
+@pytest.mark.parametrize("words", [UPDATE, DELETE], ids=lambda words: words[0])
+def test_work_stays_reported_while_only_some_of_its_units_are_undone(orders, words):
+    fail(orders, words, f"NEW.begin_at < '{time_of(WARM + 1)}'")
+
+    orders.ok("undo", unit_of("orders", HOT))
+
+    [undo] = list_commands(list_unfinished(orders)[0]["remedy"])
+    orders.ok(*undo)
+    require_settled(orders)
+
+
+def test_an_untier_is_reported_until_its_withheld_rows_are_corrected(orders):
+    orders.both("UPDATE {} SET status = 'known' WHERE id > 4")
+    orders.sql("ALTER TABLE orders ADD CHECK (id <> 3 OR status = 'known')")
+    orders.refused(*UNTIER)
+    assert [work["kind"] for work in list_unfinished(orders)] == ["untier"]
+
+    orders.ok("withheld", "orders", "--where", "id = 3", "--set", "status = 'known'")
+
+    orders.sql("UPDATE plain SET status = 'known' WHERE id = 3")
+    require_settled(orders)
+
+
+def test_a_query_of_a_child_warns_of_a_delete_from_its_parent_in_two_databases(fresh_two_database_settings, tmp_path):
+    items = "  items: {parent: orders, table: public.items, key: [id]}\n"
+    orders = Orders.at(without_mongo(fresh_two_database_settings), tmp_path, more_datasets=items)
+    orders.fill("""CREATE TABLE public.items (id int PRIMARY KEY, order_id int, order_ts timestamptz,
+                                              FOREIGN KEY (order_id, order_ts) REFERENCES public.orders);
+                   CREATE INDEX ON public.items (order_id, order_ts)""")
+    orders.sql("INSERT INTO items SELECT id, id, ts FROM orders")
+    orders.move("orders", "hot-to-warm", at=TODAY)
+    fail(orders, DELETE, f"{AT_THE_WARM_UNIT} AND NEW.dataset = 'orders'")
+
+    [abandon] = list_commands(warnings_of(orders, "items"))
+    orders.ok(*abandon)
+
+    require_settled(orders)
+    assert orders.count("items") == 6
+
+
+def test_a_query_of_a_collection_warns_of_a_failed_delete(fresh_settings, tmp_path):
+    site = NotesInstallation.create(fresh_settings, tmp_path, DOCUMENTS)
+    site.fill(DOCUMENTS, (HOT, WARM))
+    fail(site, ("delete", DOCUMENTS, "--where", "person = 'anna'"))
+
+    [abandon] = list_commands(warnings_of(site, DOCUMENTS))
+    site.ok(*abandon)
+
+    assert list_unfinished(site) == []
+    site.check(DOCUMENTS)
+
+
+def test_a_query_reads_the_open_work_once_and_needs_no_privilege_on_the_erasures(orders):
+    from tiering.stores.ledger.unfinished import read_open_work
+
+    assert calls(lambda: warnings_of(orders), "read_open_work") == 1
+    fail(orders, DELETE)
+
+    with closing(psycopg2.connect(orders.setting("warm_pg_url"))) as connection:  # its transaction is rolled back
+        role = f"reader_{connection.info.dbname}"
+        connection.cursor().execute(f"CREATE ROLE {role}; GRANT USAGE ON SCHEMA tiering TO {role}; SET ROLE {role}")
+        assert [work.kind for work in read_open_work(connection, ["orders"], ["orders"])] == ["delete"]

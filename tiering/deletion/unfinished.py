@@ -1,0 +1,43 @@
+"""Record a delete in the ledger until it has finished, so that lifecycle/unfinished.py can report it."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset
+from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.stores.advisory_locks import Lock
+from tiering.stores.ledger.unfinished import close_work, open_work, read_open_work
+from tiering.stores.opening import Stores
+
+
+def _digest(number: int, identity: str) -> str:
+    """Hash a condition, which may name a person, salted with a delete's number."""
+    return hashlib.sha256(f"{number} {identity}".encode(errors="surrogatepass")).hexdigest()
+
+
+@contextmanager
+def running_delete(stores: Stores, dataset: Dataset, number: int, identity: str) -> Iterator[None]:
+    """Record a delete as open, and show that it is running until the body ends. Does nothing without an `identity`."""
+    if not identity:
+        yield
+        return
+    # Deletes of one dataset may run together, so each has a lock of its own. It comes first, or the new record would
+    # look like that of a stopped delete.
+    lock = Lock.DELETE.format(number)
+    with stores.warm.hold_session_lock(lock, "delete from", dataset.name):
+        work = UnfinishedWork(WorkKind.DELETE, dataset.name, number, digest=_digest(number, identity))
+        with stores.warm.transaction("delete from", dataset.name) as connection:
+            open_work(connection, work, lock)
+        yield
+
+
+def close_deletes(connection: Connection, dataset: Dataset, identity: str) -> None:
+    """Record that no row with this condition is left. That also finishes earlier deletes with the same condition."""
+    for work in read_open_work(connection, [dataset.name]) if identity else ():
+        if work.kind is WorkKind.DELETE and work.digest == _digest(work.number, identity):
+            close_work(connection, work)

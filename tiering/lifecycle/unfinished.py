@@ -1,0 +1,38 @@
+"""Find the operations that stopped halfway, for queries, `status`, `doctor`, the overview and the alert. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+
+from tiering.model import Dataset, Form
+from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.stores.ledger.unfinished import read_open_work
+from tiering.stores.opening import Stores
+
+_FAMILY_KINDS = (WorkKind.DELETE, WorkKind.UNTIER)
+"""These are given the topmost table of a family, and change its children too."""
+
+
+def list_stopped_work(stores: Stores, datasets: Iterable[Dataset]) -> list[UnfinishedWork]:
+    """List the unfinished operations that affect these datasets, except those on which a process is working."""
+    with_rows = [dataset for dataset in datasets if dataset.is_tiered and dataset.form is not Form.FILES]
+    stopped = _read_stopped_work(stores, with_rows) if with_rows else []
+    if not stopped:
+        return []
+    # Locks are not read in the statement's snapshot, so an operation that has just finished can look stopped once.
+    return [work for work in dict.fromkeys(_read_stopped_work(stores, with_rows)) if work in stopped]
+
+
+def _read_stopped_work(stores: Stores, datasets: Collection[Dataset]) -> list[UnfinishedWork]:
+    names = {dataset.name for dataset in datasets}
+    root_names = {dataset.root.name for dataset in datasets}
+    subject_names = sorted({dataset.name for dataset in datasets if dataset.subject})
+    with stores.warm.transaction("list unfinished work of", ", ".join(sorted(names))) as connection:
+        open_work = read_open_work(connection, names | root_names, subject_names)
+    return [work for work in open_work if not work.is_running and (work.dataset in names or work.kind in _FAMILY_KINDS)]
+
+
+def warn_of_stopped_work(stores: Stores, datasets: Iterable[Dataset], warn: Callable[[str], None]) -> None:
+    """Warn of each operation that has left the datasets of a query half changed."""
+    for work in list_stopped_work(stores, datasets):
+        warn(f"{work.cause}. {work.remedy}")

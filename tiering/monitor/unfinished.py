@@ -1,0 +1,29 @@
+"""Report the operations that stopped halfway, as a metric and for `tiering doctor`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tiering.lifecycle import list_stopped_work
+from tiering.model.unfinished import WorkKind
+from tiering.model.watched import Sample, Series
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.stores.opening import Stores
+
+
+def collect_unfinished_work(stores: Stores) -> Sample:
+    """Count the stopped operations of each dataset that has any."""
+    values: dict[Series, float] = {}
+    details: dict[Series, str] = {}
+    for work in list_stopped_work(stores, stores.policies.datasets):
+        series = Series("unfinished_operations", work.dataset)
+        values[series] = values.get(series, 0.0) + 1
+        details.setdefault(series, f"Cause: {work.cause}.")
+    return Sample(values, details=details)
+
+
+def check_unfinished_work(stores: Stores) -> Iterator[DoctorRemark]:
+    """Report each stopped operation as a problem."""
+    for work in list_stopped_work(stores, stores.policies.datasets):
+        if work.kind is not WorkKind.CONVERSION:  # readers.py reports that among the table's migrations
+            yield DoctorRemark(work.dataset, "unfinished work", DoctorVerdict.PROBLEM, work.cause, work.remedy)

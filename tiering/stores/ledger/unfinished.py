@@ -1,0 +1,80 @@
+"""Read and record the operations that have begun and not finished. Functions join the caller's transaction.
+
+Updates, conversions and erasures keep their own state in the ledger. For the others, only the audit trail would say
+that they have not ended, and every query would have to scan it. So each gets a row in `tiering.table_evidence` while it
+is open. Every reader may select from that table, and the row's name, such as `orders/delete 17`, is no dataset's.
+
+An operation is running if a process has its advisory lock, which the server releases when that process dies.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from datetime import date
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.stores.advisory_locks import Lock
+from tiering.stores.ledger.version import has_ledger_table
+from tiering.stores.postgres.connection import execute, fetch
+
+_IS_LOCKED = """EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1
+                          AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                          AND (classid::bigint << 32 | objid::bigint) = hashtextextended({}, 0))"""
+_OPEN_WORK = f"""
+    WITH evidence AS (SELECT split_part(dataset, '/', 1) AS name, state FROM tiering.table_evidence
+                      WHERE split_part(dataset, '/', 1) = ANY(%(names)s)),
+    work (kind, name, details, lock) AS (
+        SELECT CASE state #>> '{{open_update,digest}}' WHEN '' THEN 'undo' ELSE 'update' END, name,
+               state -> 'open_update', replace(%(convert)s, '{{}}', name)
+        FROM evidence WHERE jsonb_typeof(state -> 'open_update') = 'object'
+        UNION ALL
+        SELECT 'conversion', name, state -> 'conversion', replace(%(convert)s, '{{}}', name)
+        FROM evidence WHERE state #> '{{conversion,is_finished}}' = 'false'
+        UNION ALL
+        SELECT state ->> 'kind', name, state, state ->> 'lock' FROM evidence WHERE state ? 'kind')
+    SELECT kind, name, (details ->> 'number')::bigint, {_IS_LOCKED.format("lock")},
+           coalesce(details ->> 'digest', ''), (details ->> 'begin')::date, (details ->> 'end')::date
+    FROM work
+    UNION ALL
+    -- A role that only reads rows may have no privilege on the erasures, and then cannot name their table here.
+    SELECT 'erasure', '', 0, false, '', NULL, NULL
+    WHERE %(has_subjects)s AND has_table_privilege('tiering.erasure', 'SELECT')
+    ORDER BY 2, 3, 1, 6, 7"""
+_OPEN_ERASURES = f"SELECT erasure_id, {_IS_LOCKED.format('%s')} FROM tiering.erasure WHERE state = 'OPEN' ORDER BY 1"
+
+
+def read_open_work(
+    connection: Connection, names: Collection[str], subject_names: Collection[str] = ()
+) -> list[UnfinishedWork]:
+    """List the open operations of the datasets `names`, and the open erasures once for each of `subject_names`."""
+    if not has_ledger_table(connection, "tiering.table_evidence"):
+        return []
+    arguments = {"names": list(names), "convert": str(Lock.CONVERT), "has_subjects": bool(subject_names)}
+    work = []
+    for kind, *values in fetch(connection, _OPEN_WORK, arguments):
+        if kind != WorkKind.ERASURE:
+            work.append(UnfinishedWork(WorkKind(kind), *values))
+            continue
+        for number, is_running in fetch(connection, _OPEN_ERASURES, (str(Lock.ERASE),)):
+            work += [UnfinishedWork(WorkKind.ERASURE, name, number, is_running) for name in subject_names]
+    return work
+
+
+def open_work(connection: Connection, work: UnfinishedWork, lock: str) -> None:
+    """Record that an operation has begun. It counts as running while a process has the advisory lock `lock`."""
+    state = {"kind": work.kind, "number": work.number, "digest": work.digest, "begin": work.begin, "end": work.end}
+    statement = "INSERT INTO tiering.table_evidence VALUES (%s, 1, %s, '[]') ON CONFLICT (dataset) DO NOTHING"
+    execute(connection, statement, (_row_name(work), json.dumps(state | {"lock": lock}, default=date.isoformat)))
+
+
+def close_work(connection: Connection, work: UnfinishedWork) -> None:
+    """Remove what `open_work` has recorded, if anything."""
+    execute(connection, "DELETE FROM tiering.table_evidence WHERE dataset = %s", (_row_name(work),))
+
+
+def _row_name(work: UnfinishedWork) -> str:
+    identity = f"{work.begin}..{work.end}" if work.kind is WorkKind.UNTIER else work.number
+    return f"{work.dataset}/{work.kind} {identity}"
