@@ -21,11 +21,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any
 
 import pyarrow as pa
 
 from tiering import errors
+from tiering.lifecycle import warn_of_stopped_work
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_objects_exist
 from tiering.query import memory
@@ -90,6 +92,7 @@ def query(
         TimedOut: the query ran for longer than `timeout`.
     """
     explain_mode, statement = split_explain(statement)
+    warn = cache(warn)  # an unfinished conversion is noticed in two places
     with (
         open_engine(stores, memory_limit, threads) as engine,
         _diagnose_bad_objects(stores) as scans,
@@ -117,6 +120,7 @@ def query(
         prepared = prepare_statement(engine, stores, statement, select, scans, checks_dialect=is_ad_hoc)
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
+        warn_of_stopped_work(stores, [] if needs_no_rows else [scan.dataset for scan in scans], warn)
         scans[:] = fetch_scans(engine, stores, scans, progress, may_use_replica)
         duck.lock_down(engine)  # until here, only constants and plain conditions have been evaluated
         scan_needs = list(zip(scans, needs, strict=True))

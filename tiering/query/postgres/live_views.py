@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from tiering import errors
+from tiering.lifecycle import warn_of_stopped_work
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.schema import is_view_current, read_layout
 from tiering.model import ColdRows, Dataset
@@ -51,6 +52,7 @@ def query_live_views(
                 raise
             log.info("falling back to temporary tables cause=%s", exc.cause)
             return None
+    warn_of_stopped_work(stores, [need.table.dataset for need in needs], options.warn)
     return convert_result(texts, [column.type_oid for column in columns])
 
 
