@@ -61,6 +61,7 @@ from tiering.monitor.running_cost import check_backup_traffic
 from tiering.monitor.schedules import check_schedules
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.monitor.subjects import check_subjects
+from tiering.monitor.unfinished import check_unfinished_work
 from tiering.policy.lint import LintSeverity
 from tiering.policy.usage import MONGODB, REDIS, keys_by_store
 from tiering.settings import Settings, load_settings, read_policies
@@ -127,6 +128,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             yield from _run_check("policy", partial(_check_definitions, stores))
             yield from _run_check("policy", partial(check_subjects, stores))
+            yield from _run_check("ledger", partial(check_unfinished_work, stores))
         else:
             text = "definitions, subjects and live views cannot be compared without the ledger and the hot tables"
             yield DoctorRemark("policy", "datasets", DoctorVerdict.NOT_CHECKED, text)
