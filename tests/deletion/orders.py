@@ -14,6 +14,10 @@ from tiering.context import reuse_stores
 COLUMNS = "id int, ts timestamptz, person text, total numeric, status text, due date, updated_at timestamptz"
 ORDINARY = f"CREATE TABLE public.orders ({COLUMNS}, PRIMARY KEY (id, ts)); CREATE INDEX ON public.orders (ts)"
 PARTITIONED = f"CREATE SCHEMA hot; CREATE TABLE hot.orders ({COLUMNS}, PRIMARY KEY (id, ts)) PARTITION BY RANGE (ts)"
+ITEMS = """CREATE TABLE public.items (id int PRIMARY KEY, order_id int, order_ts timestamptz,
+                                      FOREIGN KEY (order_id, order_ts) REFERENCES public.orders);
+           CREATE INDEX ON public.items (order_id, order_ts)"""
+ITEMS_ENTRY = "  items: {parent: orders, table: public.items, key: [id]}\n"
 HALVE = "--set", "total = total / 2", "--where", "true"
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from tests.deletion.notes import COLD, DOCUMENTS, HOT, TODAY, WARM, time_of, unit_of
-from tests.deletion.orders import HALVE, Orders, list_commands, saved_orders
+from tests.deletion.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
 from tests.deletion.stopped_moves import stores_of
 from tests.deletion.tiered_notes import TieredNotes
 from tests.deletion.tiered_prices import apply, select
@@ -182,17 +182,18 @@ def test_a_wrong_correction_is_withdrawn_as_the_runbook_says(orders):
 
 
 def test_children_and_rows_that_others_refer_to_are_deleted_as_advised(fresh_settings, tmp_path):
-    items = "  items: {parent: orders, table: public.items, key: [id]}\n"
-    orders = Orders.at(without_mongo(fresh_settings), tmp_path, more_datasets=items)
-    orders.fill("""CREATE TABLE public.items (id int PRIMARY KEY, order_id int, order_ts timestamptz,
-                                              FOREIGN KEY (order_id, order_ts) REFERENCES public.orders);
-                   CREATE INDEX ON public.items (order_id, order_ts)""")
+    orders = Orders.at(without_mongo(fresh_settings), tmp_path, more_datasets=ITEMS_ENTRY)
+    orders.fill(ITEMS)
     orders.sql("INSERT INTO items SELECT id, id, ts FROM orders; CREATE TABLE public.plain_items AS TABLE items")
     orders.move("orders", "hot-to-warm", at=TODAY)
 
-    untier, resume, _ = list_commands(orders.refused("delete", "items", "--where", "id IN (1, 5)"))
-    orders.ok(*untier)
-    orders.sql("DELETE FROM items WHERE id IN (1, 5); DELETE FROM plain_items WHERE id IN (1, 5)")
+    orders.sql("ALTER TABLE items ADD CHECK (id <> 3)")  # so that the untier withholds this child
+
+    refusal = orders.refused("delete", "items", "--where", "id IN (1, 3, 5)")
+    untier, resume, drop = list_commands(refusal, CONDITION="id = 3")
+    orders.refused(*untier)
+    orders.ok(*drop)
+    orders.sql("DELETE FROM items WHERE id IN (1, 3, 5); DELETE FROM plain_items WHERE id IN (1, 3, 5)")
     orders.ok(*resume)
     orders.move("orders", "hot-to-warm", at=TODAY)
 
@@ -208,6 +209,21 @@ def test_children_and_rows_that_others_refer_to_are_deleted_as_advised(fresh_set
     listings = [f"SELECT id, order_id FROM {table} ORDER BY id" for table in ("items", "public.plain_items")]
     tiered_items, plain_items = (orders.ok("query", text, "--engine", "postgres", "--json") for text in listings)
     assert tiered_items.json["rows"] == plain_items.json["rows"]
+
+
+def test_parents_without_a_time_are_deleted_as_advised(fresh_settings, tmp_path):
+    orders = Orders.at(without_mongo(fresh_settings), tmp_path, more_datasets=ITEMS_ENTRY)
+    orders.fill(ITEMS)
+    orders.both("INSERT INTO {} VALUES (7, 'infinity', 'anna')")
+    orders.move("orders", "hot-to-warm", at=TODAY)
+    delete = "delete", "orders", "--where", "person = 'anna'"
+    assert "Delete them with SQL first" in orders.refused(*delete)
+
+    orders.sql("DELETE FROM orders WHERE person = 'anna' AND ts = 'infinity'")
+    orders.ok(*delete)
+
+    orders.sql("DELETE FROM plain WHERE person = 'anna'")
+    orders.compare()
 
 
 @pytest.mark.parametrize("dataset", [DOCUMENTS])

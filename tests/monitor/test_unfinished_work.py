@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import threading
 import urllib.request
 from contextlib import closing, contextmanager
 
@@ -9,15 +10,22 @@ import psycopg2
 import pytest
 
 from tests.deletion.notes import DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
-from tests.deletion.orders import HALVE, Orders, list_commands, saved_orders
+from tests.deletion.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
 from tests.lifecycle.saved_stores import SavedStores
-from tests.monitor.test_pages import serving, site_of, text_of
 from tests.support.growth import calls
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.wait import wait_until
+from tiering import errors
+from tiering.access import open_sync_access
 from tiering.context import open_current_stores
+from tiering.monitor.pages.site import MonitorSite
+from tiering.monitor.pages.sources import PageSources
 from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
+from tiering.monitor.polling import Poller
+from tiering.monitor.unfinished import collect_unfinished_work
+from tiering.monitor.web import MonitorServer
 from tiering.settings import load_settings
+from tiering.stores.ledger.unfinished import read_open_work
 
 pytestmark = pytest.mark.slow
 UPDATE = "update", "orders", *HALVE
@@ -79,8 +87,6 @@ def kill(site, words, condition=AT_THE_WARM_UNIT):
 
 
 def list_alerts(site):
-    from tiering.monitor.unfinished import collect_unfinished_work
-
     with site.entered(), open_current_stores() as stores:
         values = collect_unfinished_work(stores).values
     return firing_keys(evaluate_rules(evaluate_rules({}, values, 0.0), values, 600.0))
@@ -95,13 +101,24 @@ def warnings_of(site, name="orders", engine="duckdb"):
     return site.ok("query", f"SELECT count(*) FROM {name}", "--engine", engine).err
 
 
+def read_overview(site):
+    with site.entered(), open_current_stores() as stores:
+        pages = MonitorSite(
+            Poller([]), PageSources(load_settings(), stores, is_reused=False), "http://127.0.0.1:1", 600
+        )
+        with MonitorServer("127.0.0.1:0", pages.poller, None, site=pages) as server:
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            try:
+                return urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}", timeout=600).read().decode()
+            finally:
+                server.shutdown()
+
+
 def require_reported(orders, kind):
     """Return the advice, which every report must have."""
     [work] = list_unfinished(orders)
     assert work["kind"] == kind
-    with orders.entered(), site_of(load_settings()) as (monitor, _), serving(monitor) as url:
-        overview = text_of(urllib.request.urlopen(url, timeout=600).read().decode())
-    assert work["cause"] in overview
+    assert work["cause"] in read_overview(orders)
     doctor = orders.tiering("doctor", "--json").out
     for text in (orders.ok("status").err, doctor, warnings_of(orders), warnings_of(orders, engine="postgres")):
         assert text.count(work["cause"]) == 1
@@ -227,11 +244,8 @@ def test_an_untier_is_reported_until_its_withheld_rows_are_corrected(orders):
 
 
 def test_a_query_of_a_child_warns_of_a_delete_from_its_parent_in_two_databases(fresh_two_database_settings, tmp_path):
-    items = "  items: {parent: orders, table: public.items, key: [id]}\n"
-    orders = Orders.at(without_mongo(fresh_two_database_settings), tmp_path, more_datasets=items)
-    orders.fill("""CREATE TABLE public.items (id int PRIMARY KEY, order_id int, order_ts timestamptz,
-                                              FOREIGN KEY (order_id, order_ts) REFERENCES public.orders);
-                   CREATE INDEX ON public.items (order_id, order_ts)""")
+    orders = Orders.at(without_mongo(fresh_two_database_settings), tmp_path, more_datasets=ITEMS_ENTRY)
+    orders.fill(ITEMS)
     orders.sql("INSERT INTO items SELECT id, id, ts FROM orders")
     orders.move("orders", "hot-to-warm", at=TODAY)
     fail(orders, DELETE, f"{AT_THE_WARM_UNIT} AND NEW.dataset = 'orders'")
@@ -255,9 +269,19 @@ def test_a_query_of_a_collection_warns_of_a_failed_delete(fresh_settings, tmp_pa
     site.check(DOCUMENTS)
 
 
-def test_a_query_reads_the_open_work_once_and_needs_no_privilege_on_the_erasures(orders):
-    from tiering.stores.ledger.unfinished import read_open_work
+def test_a_failed_call_of_the_client_is_reported_until_it_is_repeated(orders):
+    with orders.entered(), open_sync_access() as access:
+        with at_audit_row(orders, AT_THE_WARM_UNIT, "RAISE 'on purpose'"), pytest.raises(errors.TieringError):
+            access.delete("orders", where={"person": "anna"})
+        assert [work["kind"] for work in list_unfinished(orders)] == ["delete"]
 
+        access.delete("orders", where={"person": "anna"})
+
+    orders.sql("DELETE FROM plain WHERE person = 'anna'")
+    require_settled(orders)
+
+
+def test_a_query_reads_the_open_work_once_and_needs_no_privilege_on_the_erasures(orders):
     assert calls(lambda: warnings_of(orders), "read_open_work") == 1
     fail(orders, DELETE)
 

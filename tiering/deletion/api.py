@@ -84,7 +84,7 @@ def require_deletable(dataset: Dataset) -> None:
         cause = f"a child's rows are deleted with their row of {dataset.root.name}"
         hint = f"To keep the parent row, run `tiering untier {dataset.root.name}`, delete the child rows with SQL, "
         hint += f"and then run `tiering untier {dataset.root.name} --resume-tiering`."
-        hint += f" Rows that `untier` withholds are dropped with `tiering withheld {dataset.name} --where … --drop`."
+        hint += f" Drop rows that it withholds with `tiering withheld {dataset.name} --where CONDITION --drop`."
         raise errors.BadArgument("delete from", dataset.name, cause, hint)
     if not dataset.is_tiered:
         where = deletion_effects_of(dataset).describe_direct_delete(dataset)

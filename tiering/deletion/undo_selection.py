@@ -21,6 +21,7 @@ from tiering.lifecycle import (
     undo_moves,
 )
 from tiering.lifecycle.integrity import warn_if_diverged
+from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, Transition, Unit
 from tiering.model.unfinished import WorkKind
 from tiering.stores.ledger.unfinished import close_work
@@ -109,7 +110,7 @@ def _close_undone_work(
     for work in list_stopped_work(stores, select_datasets(stores.policies, selection.dataset)) if numbers else ():
         if work.number not in numbers or work.kind not in (WorkKind.DELETE, WorkKind.UPDATE, WorkKind.UNDO_UPDATE):
             continue
-        dataset = stores.policies.dataset(work.dataset)
+        dataset = require_dataset(stores, work.dataset)
         if work.number in _list_standing_numbers(stores, dataset):
             continue
         if work.kind is not WorkKind.DELETE:

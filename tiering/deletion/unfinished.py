@@ -28,11 +28,11 @@ def running_delete(stores: Stores, dataset: Dataset, number: int, identity: str)
         return
     # Deletes of one dataset may run together, so each has a lock of its own. It comes first, or the new record would
     # look like that of a stopped delete.
-    lock = Lock.DELETE.format(number)
-    with stores.warm.hold_session_lock(lock, "delete from", dataset.name):
+    key = Lock.DELETE.format(number)
+    with stores.warm.hold_session_lock(key, "delete from", dataset.name):
         work = UnfinishedWork(WorkKind.DELETE, dataset.name, number, digest=_digest(number, identity))
         with stores.warm.transaction("delete from", dataset.name) as connection:
-            open_work(connection, work, lock)
+            open_work(connection, work, key)
         yield
 
 

@@ -304,6 +304,7 @@ def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str
         table = min(tables, key=lambda dataset: dataset.name != trading_names.BARS)
         statement = {"dataset": table.name, "assignments": [], "where": "", "reason": ""}
         options = {"max_rows": None, "dry_run": True, "at": None}
+        options |= dict.fromkeys(("fire", "suppress", "skipped_rows"))
         yield Deployment("update.update", "on-demand", text, ("lifecycle", "update"), {**statement, **options})
     exportable = [dataset for dataset in datasets if "warm_to_cold" in rules_of(dataset).flows]
     if lake_datasets := [dataset for dataset in exportable if dataset.policy.warm_to_cold]:

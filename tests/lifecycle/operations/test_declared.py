@@ -79,6 +79,7 @@ OWN_CALLS = {
     "lifecycle/maintenance/convert.py": "a preview; and the cache must precede the last commit",
     "lifecycle/stores/stage_tables.py": "a lost reservation restarts one copy, not the operation",
     "deletion/api.py": "makes up for a delete that was killed before it invalidated the cache",
+    "deletion/unfinished.py": "its lock excludes nothing, and only shows that a delete is running",
     "deletion/updates/api.py": "the cache must precede the last commit, after which the command is refused",
     "erasure/rounds.py": "the marks and the cache must precede the certificate",
     "repair/api.py": "refuses before the side copy is restored, which takes long",

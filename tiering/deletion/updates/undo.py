@@ -20,7 +20,7 @@ from tiering.deletion.condition import build_condition
 from tiering.deletion.request import DeleteRequest
 from tiering.deletion.stores.update_checks import plan_change
 from tiering.deletion.stores.update_rows import UpdateTrash
-from tiering.deletion.stores.update_triggers import ALL_TRIGGERS, TriggerChoice, list_triggers
+from tiering.deletion.stores.update_triggers import TriggerChoice, list_triggers
 from tiering.deletion.updates.api import list_standing_moves, list_update_trash, prepare_request, set_open_update
 from tiering.deletion.updates.effects import open_update_trash, update_unit
 from tiering.lifecycle import Operation, UndoableMove, begin_operation, read_holds
@@ -28,6 +28,7 @@ from tiering.lifecycle.schema import read_change_state
 from tiering.lifecycle.tables import map_trashed_columns
 from tiering.model import Dataset, Tier
 from tiering.model.migration import OpenUpdate
+from tiering.model.repair import ALL_TRIGGERS
 from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.policy.spans import add_span
 from tiering.stores.advisory_locks import Lock
