@@ -260,7 +260,7 @@ deployments:
     description: Updates a table's rows in every tier; pass the assignments and the condition, and turn off dry_run.
     tags: [tiering, lifecycle, update]
     entrypoint: flows.update.update
-    parameters: {dataset: market_bars, assignments: [], where: '', reason: '', max_rows: null, dry_run: true, at: null}
+    parameters: {dataset: market_bars, assignments: [], where: '', reason: '', max_rows: null, dry_run: true, at: null, fire: null, suppress: null, skipped_rows: null}
     work_pool: *work_pool
     concurrency_limit: *one_at_a_time
     schedules: []
@@ -657,7 +657,7 @@ generated:
   flows.sweep.sweep/all: 07750f b0c6cb 054430 dda446 809c68 44f361
   flows.reconcile.reconcile/all: a0bd45 ca09ee f43ab7 dda446 809c68 4f53cd
   flows.placement.placement/all: ca6576 10f39c 40bf61 dda446 809c68 2d9874
-  flows.update.update/on-demand: 706138 548c3d 495183 dda446 809c68 4f53cd
+  flows.update.update/on-demand: 706138 548c3d bad751 dda446 809c68 4f53cd
   flows.compact.compact/all: 00183b 23c46e 40bf61 dda446 809c68 19261f
   flows.scrub.scrub/all: b206cb dca058 72a0dc dda446 809c68 c95768
   flows.rehydrate.rehydrate/range: a72c67 9bcdf9 4c2088 dda446 809c68 4f53cd
