@@ -4,6 +4,7 @@ from itertools import count
 
 import pytest
 
+from tests.deletion.orders import list_commands
 from tests.history.kill import count_changes, run_killed, run_overtaken
 from tests.history.model import Violation
 from tests.history.world import time_of
@@ -117,6 +118,28 @@ def test_an_update_that_was_killed_before_its_first_row_is_undone_and_repeated_a
 
         world.execute("UPDATE twin SET c0 = c0 + 1")
         compare_all_rows(pair, "the table after the repeated update")
+
+
+def list_remedies(pair):
+    return [work["remedy"] for dataset in pair.command("status")["datasets"] for work in dataset["unfinished"]]
+
+
+def test_an_update_is_unfinished_again_after_a_restore(servers):
+    with open_world(servers, 1) as world:
+        pair = open_filled_pair(world, 1)
+        change_count = count_changes(world, increment(pair, "first"))
+        world.execute("UPDATE twin SET c0 = c0 + 1")
+        assert run_killed(world, increment(pair, "second"), change_count - 8) is None
+        pair.backup()
+        pair.command(*increment(pair, "second"))
+        assert list_remedies(pair) == []
+
+        pair.restore(is_compared=False)
+
+        [remedy] = list_remedies(pair)
+        pair.command(*list_commands(remedy)[0])
+        assert list_remedies(pair) == []
+        compare_all_rows(pair, "the table after the abandoned update")
 
 
 def test_an_update_that_is_applied_twice_is_noticed(servers):

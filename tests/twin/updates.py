@@ -46,6 +46,7 @@ class Updates:
         self.update_count += 1
         reason = f"number {self.update_count}"
         words = "update", self.name, *(f"--set={text}" for text in assignments), "--where", where, "--reason", reason
+        words = *words[:-2], "--skipped-rows=change", *words[-2:]  # as the twin's UPDATE does
         self.report(f"       {statement}")
 
         row_count = self._try_on_twin(statement)
@@ -56,7 +57,8 @@ class Updates:
         if interruption:
             self._interrupt(words, interruption, change)
         elif by_flow:
-            done = self.flow(update, dataset=self.name, assignments=assignments, where=where, reason=reason)
+            parameters = {"assignments": assignments, "where": where, "reason": reason, "skipped_rows": "change"}
+            done = self.flow(update, dataset=self.name, **parameters)
             require(done["count"] == row_count, "an update counts other rows", (statement, done, row_count))
         else:
             done = self.command(*words)
@@ -154,7 +156,11 @@ class Updates:
             ran = self.world.tiering(*words)
         # A kill can come after the last commit, and an erasure can take all of a unit's old values.
         if not (change and "no old values" in ran.err):
-            self._result_of(ran)
+            units = ran.json.get("units", ())
+            if any(unit["skipped_keys"] for unit in units) and not any(unit["refusal"] for unit in units):
+                require(ran.code == 1, "an undo that skips rows reports success", ran.out)
+            else:
+                self._result_of(ran)
         values = ", ".join(f"{quoted(column)} = (pair.old::{TWIN}).{quoted(column)}" for column in columns)
         pairs_sql = f"unnest($1::text[], $2::text[]) pair (old, new) WHERE {TWIN}::text = pair.new"
         tag = self.world.execute(
