@@ -8,16 +8,12 @@ from dataclasses import dataclass, field
 
 from tiering import errors
 from tiering.model.repair import ALL_TRIGGERS, RepairRequest, RowState
+from tiering.model.triggers import find_stamped_column
 
 COPY_HINT = "Copy the rows to a new table with `--into`, and put them back with SQL."
 TRIGGER_HINT = (
     "Choose `--suppress all`, `--fire all`, either with a trigger's name, or `--into`. "
     "See docs/guides/repair.md#triggers-and-rules."
-)
-_SETS_ONLY_A_TIME = re.compile(
-    r"""\s* begin \s+ new\.(\w+|"\w+") \s* :?= \s* (now\(\)|current_timestamp|clock_timestamp\(\)) \s* ;
-        \s* return \s+ new \s* ; \s* end [\s;]*""",
-    re.IGNORECASE | re.VERBOSE,
 )
 _TABLE_NAME = r'(?:\S+\.)?("[^"]+"|\w+)'
 _UPDATES = re.compile(
@@ -142,8 +138,7 @@ class Trigger:
     @property
     def stamped_column(self) -> str:
         """The column that it sets to the current time, if it does nothing else."""
-        match = _SETS_ONLY_A_TIME.fullmatch(self.source)
-        return _fold_name(match[1]) if match else ""
+        return find_stamped_column(self.source)
 
     @property
     def updated_tables(self) -> set[str]:
