@@ -21,11 +21,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any
 
 import pyarrow as pa
 
 from tiering import errors
+from tiering.lifecycle import warn_of_stopped_work
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_objects_exist
 from tiering.model.time_settings import SqlSettings
@@ -96,6 +98,7 @@ def query(
         TimedOut: the query ran for longer than `timeout`.
     """
     explain_mode, statement = split_explain(statement)
+    warn = cache(warn)  # an unfinished conversion is noticed in two places
     with (
         open_engine(stores, memory_limit, threads) as engine,
         _diagnose_bad_objects(stores) as scans,
@@ -131,6 +134,7 @@ def query(
         )
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
+        warn_of_stopped_work(stores, [] if needs_no_rows else [scan.dataset for scan in scans], warn)
         scans[:] = fetch_scans(engine, stores, scans, progress, may_use_replica)
         duck.set_time_zone(engine, time_zone)
         duck.lock_down(engine)  # until here, only constants and plain conditions have been evaluated
