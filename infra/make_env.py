@@ -162,7 +162,7 @@ def restore_file(name: str, data: bytes) -> None:
     """Write a file into the checkout. Another file of that name is moved aside."""
     path = Path(os.path.normpath(CHECKOUT / name))
     if not path.is_relative_to(CHECKOUT):
-        print(f"{name} is outside the checkout; get it with `tiering restore --store configuration`")
+        print(f"{name} is outside the checkout; get it with `tiering restore --store configuration --into DIR`")
         return
     if path.exists():
         if path.read_bytes() == data:

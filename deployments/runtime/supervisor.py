@@ -117,7 +117,9 @@ class Supervisor:
         servers = [name for name in down if name in stack.servers()]
         waiting = [name for name in down if name not in servers]
         if waiting and waiting != self._reported:
-            log_to_stderr(f"not restarting {', '.join(waiting)} until `tiering stack start` starts {', '.join(paused)}")
+            log_to_stderr(
+                f"not restarting {', '.join(waiting)} until `tiering stack start SERVER` starts {', '.join(paused)}"
+            )
         self._reported = waiting
         return [["stack", "start", name] for name in servers]
 

@@ -154,7 +154,7 @@ class DatasetDirectory:
             cause = (
                 f"it is a child of {dataset.parent.name}" if dataset.parent else "it is `append_only`, without a key"
             )
-            hint = f"Read it with `tiering query` or from live.{name}, and write to {dataset.table} with SQL."
+            hint = f"Read it with `tiering query SQL` or from live.{name}, and write to {dataset.table} with SQL."
             raise errors.PermanentError("access", name, cause, hint)
         return dataset
 

@@ -87,7 +87,7 @@ def withheld(
         str | None, typer.Option("--set", metavar="<sql>", help="Correct the rows, as in UPDATE. Needs --where.")
     ] = None,
     drops: Annotated[bool, typer.Option("--drop", help="Drop the rows and their children. Needs --where.")] = False,
-    out: Annotated[Path | None, typer.Option(help="Export the rows, in a format of `tiering query --out`.")] = None,
+    out: Annotated[Path | None, typer.Option(help="Export the rows, in a format that `tiering query` writes.")] = None,
     limit: Annotated[int, typer.Option(min=0, max=10**9, help="The most rows to list.")] = 50,
     at: At = None,
     as_json: Json = False,

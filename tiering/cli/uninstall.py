@@ -18,8 +18,9 @@ def uninstall(
 ) -> None:
     """Remove tiering's schemas and triggers from the databases.
 
-    It refuses while any unit is outside the hot tier; run `tiering untier` first. Your tables and collections stay,
-    and so do buckets and backups. The ledger, the audit trail and the trash are deleted. See docs/guides/untier.md.
+    It refuses while any unit is outside the hot tier; run `tiering untier DATASET` first. Your tables and collections
+    stay, and so do buckets and backups. The ledger, the audit trail and the trash are deleted.
+    See docs/guides/untier.md.
 
     Examples:
         tiering uninstall --dry-run

@@ -69,7 +69,7 @@ def authenticate(channel: Channel, greeting: Greeting, read_password: Callable[[
         raise Refusal(SqlState.INVALID_PASSWORD, "password authentication failed", hint)
     channel.write(_authentication(_SASL_FINAL, server_final.encode()))
     if parameters.get("client_encoding", "UTF8") not in ("UTF8", "SQL_ASCII"):
-        raise Refusal(SqlState.NOT_SUPPORTED, "the database's encoding is not UTF8", "Use `tiering query`.")
+        raise Refusal(SqlState.NOT_SUPPORTED, "the database's encoding is not UTF8", "Use `tiering query SQL`.")
 
 
 def welcome(channel: Channel, cancel_key: bytes) -> None:

@@ -164,5 +164,7 @@ def release_all_units(stores: Stores, dataset_name: str, actor: str, force_reaso
     """
     quarantined_moves = stores.ledger.moves(dataset_name, (State.QUARANTINED,))
     if not quarantined_moves:
-        raise errors.NotFound("release", dataset_name, "none of its units is quarantined", "See `tiering explain`.")
+        raise errors.NotFound(
+            "release", dataset_name, "none of its units is quarantined", "See `tiering explain DATASET`."
+        )
     return [release_unit(stores, record.unit, actor, force_reason) for record in quarantined_moves]

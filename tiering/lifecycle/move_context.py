@@ -20,6 +20,7 @@ from tiering.lifecycle.held_ranges import lock_dataset_holds
 from tiering.lifecycle.schema import columns
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, State, Tier, Transition, Unit
+from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.model.text import plural
 from tiering.stores.ledger import units
 from tiering.stores.ledger.move_details import MoveDetails
@@ -43,9 +44,7 @@ def require_no_hold(context: MoveContext, connection: Connection, operation: str
     """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
     reason = lock_dataset_holds(context.stores, connection, context.dataset).reason_for(context.unit)
     if reason:
-        raise errors.HeldError(
-            operation, str(context.unit), f"under legal hold: {reason}", "Lift the hold first: `tiering hold lift`."
-        )
+        raise errors.HeldError(operation, str(context.unit), f"under legal hold: {reason}", LIFT_HOLD_HINT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +202,8 @@ def require_equal_fingerprints(subject: str, source: Fingerprint, copy: Fingerpr
             "verify",
             subject,
             "; ".join(differences[:5]),
-            "Both copies are kept and the unit is quarantined. Find out which is wrong, then `tiering release` it.",
+            "Both copies are kept and the unit is quarantined. Find out which copy is wrong, "
+            "and then run `tiering release UNIT`.",
         )
 
 

@@ -281,7 +281,7 @@ def read_plan(path: Path) -> dict[str, Any]:
         cause = (exc.strerror or "unreadable") if isinstance(exc, OSError) else "not a JSON document"
         raise errors.PermanentError("read plan", str(path), cause, REPLAN_HINT) from exc
     if not isinstance(document, dict) or document.get("kind") != "tiering-plan":
-        raise errors.PermanentError("read plan", str(path), "not a plan saved by `tiering plan --out`", REPLAN_HINT)
+        raise errors.PermanentError("read plan", str(path), "not a plan that `tiering plan` has saved", REPLAN_HINT)
     if document.get("format") != FORMAT:
         raise errors.PermanentError(
             "read plan", str(path), f"format {document.get('format')}, not {FORMAT}", REPLAN_HINT

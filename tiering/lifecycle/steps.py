@@ -365,7 +365,7 @@ def _explain_forced_duplicates(context: MoveContext) -> Iterator[None]:
             if not (record.source and has_repeated_key(connection, context.dataset, record.source)):
                 raise
         cause = f"rows share a key ({', '.join(context.dataset.key)}), which `--force` cannot override"
-        hint = "Correct them, and run `tiering release`."
+        hint = f"Correct them, and run `tiering release {context.unit.name}`."
         if context.dataset.table and context.stores.is_one_database:
             untier = f"tiering untier {context.dataset.root.name}"
             hint += (

@@ -167,7 +167,7 @@ class RepairReport:
             if table.differing:
                 texts.append(
                     f"{plural(table.differing, 'written row differs', 'written rows differ')} from the side copy "
-                    "again, by a trigger or the application. `tiering repair --dry-run` shows how."
+                    "again, by a trigger or the application. Repeat the repair with --dry-run to see how."
                 )
             if texts:
                 problems[table.table] = " ".join(texts)

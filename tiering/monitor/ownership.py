@@ -26,7 +26,9 @@ from tiering.stores.opening import Stores, open_stores
 from tiering.stores.owner.guard import OwnerSurvey
 from tiering.stores.owner.plan import GUIDE, LAKE, RefusalKind
 
-_KEEP_FOLDER_HINT = f"Do not delete that folder. Bring the rows back with `tiering untier`, or move the lake ({GUIDE})."
+_KEEP_FOLDER_HINT = (
+    f"Do not delete that folder. Bring the rows back with `tiering untier DATASET`, or move the lake ({GUIDE})."
+)
 
 
 def check_owner(stores: Stores) -> Iterator[DoctorRemark]:

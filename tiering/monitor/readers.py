@@ -70,7 +70,9 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         text = f"it {describe_omitted_rows(dataset, is_one_database=stores.is_one_database)}"
         omitted = [record for record in units if record.tier is Tier.COLD or not stores.is_one_database]
         if omitted and dataset.cold_rows is ColdRows.OMIT:
-            remedy = "Use `tiering query` for all tiers, or set `cold_rows: read` or `cold_rows: error` on the dataset."
+            remedy = (
+                "Use `tiering query SQL` for all tiers, or set `cold_rows: read` or `cold_rows: error` on the dataset."
+            )
             yield DoctorRemark(view, "rows", DoctorVerdict.LIMIT, text, remedy)
         else:
             yield DoctorRemark(view, "rows", DoctorVerdict.OK, text)

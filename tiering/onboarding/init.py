@@ -382,7 +382,7 @@ def _collection_findings(
 
 def _view_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
     if names:
-        remedy = "Run reports over all history with `tiering query`."
+        remedy = "Run reports over all history with `tiering query SQL`."
         yield CandidateFinding(f"views will not show rows that have moved: {', '.join(names)}", remedy)
 
 

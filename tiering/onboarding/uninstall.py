@@ -16,6 +16,7 @@ from tiering.lifecycle import list_databases, retry_conflicts
 from tiering.lifecycle.documents import BOOKKEEPING_COLLECTIONS, read_ownership
 from tiering.lifecycle.integrity import require_reconciled, stores_of
 from tiering.model import Form, Tier
+from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.model.text import plural
 from tiering.onboarding.stores import installed
 from tiering.policy.spans import EARLIEST, LATEST
@@ -50,9 +51,9 @@ def find_uninstall_obstacles(stores: Stores) -> list[str]:
     names = _dataset_names(stores)
     obstacles = [text for name in names for text in _describe_tiered_rows(stores, name)]
     for name in sorted({hold.dataset for hold in stores.ledger.holds()}):
-        obstacles.append(f"{name} has a legal hold, which also protects its trash. Lift it with `tiering hold lift`.")
+        obstacles.append(f"{name} has a legal hold, which also protects its trash. {LIFT_HOLD_HINT}")
     if _in_transaction(stores.warm, has_open_erasure):
-        obstacles.append("An erasure has not finished. Run its `tiering erase` again.")
+        obstacles.append("An erasure has not finished. Run its `tiering erase --user ID --reason TEXT` again.")
     for database in list_databases(stores):
         own_pattern = installed.own_names_pattern(names, _find_foreign_names(stores, database, names))
         if not obstacles and (objects := _in_transaction(database, installed.list_dependents, own_pattern)):

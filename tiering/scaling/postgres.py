@@ -129,7 +129,7 @@ class EmbeddedReplicas(NodeScaler):
     @override
     def blocking_reason(self) -> str:
         if paused := [name for name in self._stack.state.paused_servers() if name in self._stack.servers()]:
-            return f"{paused[0]} was stopped with `tiering stack stop`"
+            return f"{paused[0]} was stopped with `tiering stack stop {paused[0]}`"
         # After a region failover, the replicas would still follow the former primary.
         is_replicated = self._stack.regions() or self._stack.directory.parent.name == REGIONS
         return "this PostgreSQL is replicated across regions" if is_replicated else ""

@@ -121,7 +121,7 @@ class EmbeddedMasters(NodeScaler):
     @override
     def blocking_reason(self) -> str:
         if paused := [name for name in self._stack.state.paused_servers() if name in self._stack.servers()]:
-            return f"{paused[0]} was stopped with `tiering stack stop`"
+            return f"{paused[0]} was stopped with `tiering stack stop {paused[0]}`"
         # The other region would have no replica of a new master.
         return "another region has a replica of each master" if self._stack.regions() else ""
 

@@ -94,7 +94,7 @@ def serve(data: Path, private_dir: Path, listen: str, port: str) -> None:
     login = parse_dsn(load_settings().hot_pg_url.get_secret_value())
     ready = data.with_suffix(".ready")
     ready.unlink(missing_ok=True)
-    print(f"waiting for `tiering recover --into postgresql={data}`", flush=True)
+    print(f"waiting for `tiering recover --to TIME --into postgresql={data}`", flush=True)
     while not (data / "PG_VERSION").exists():  # `recover` moves the complete directory here
         time.sleep(POLL_SECONDS)
 

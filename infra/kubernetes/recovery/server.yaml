@@ -1,4 +1,4 @@
-# Waits for `tiering recover --into postgresql=/tmp/recovered`, and then serves that directory to pg_basebackup.
+# Waits for `tiering recover --to TIME --into postgresql=/tmp/recovered`, and then serves that directory to pg_basebackup.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: recovery, labels: {app.kubernetes.io/name: recovery}}

@@ -162,7 +162,7 @@ class AsyncPostgres:
             raise
         except (ValueError, TypeError, OverflowError) as exc:  # asyncpg cannot encode or decode a value
             is_decoding = operation == "read" and type(exc) in (ValueError, OverflowError)
-            hint = "Python's types cannot hold a stored value. Omit its column, or use `tiering query`."
+            hint = "Python's types cannot hold a stored value. Omit its column, or use `tiering query SQL`."
             cause = " ".join(str(exc).split())
             raise errors.PermanentError(operation, subject, cause, hint if is_decoding else "") from exc
         finally:

@@ -62,7 +62,8 @@ class Deleter:
         loop = asyncio.get_running_loop()
         api.require_deletable(dataset)
         if dataset.children:
-            raise errors.BadArgument("delete from", name, "it has child tables", "Use `tiering delete`.")
+            hint = f"Use `tiering delete {name} --where CONDITION`, which also deletes the child rows."
+            raise errors.BadArgument("delete from", name, "it has child tables", hint)
         if not where and bounds == (None, None):
             raise errors.BadArgument("delete from", name, "no rows were chosen", "Pass a time range, `where`, or both.")
         begin = on_clock(dataset, bounds[0] or EARLIEST)

@@ -167,7 +167,7 @@ def _build_installation(
         cache.write_manifest(build_dir)
         if not cache.is_complete(build_dir, without):
             cause = f"the lock's packages do not contain all of {', '.join(cache.PROGRAMS)}"
-            raise StackError("install", "servers", cause, "Create a lock with `tiering servers lock`.")
+            raise StackError("install", "servers", cause, "Create a lock with `tiering servers lock FILE`.")
         _put_in_place(build_dir, prefix)
     finally:
         shutil.rmtree(staging, ignore_errors=True)

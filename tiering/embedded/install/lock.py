@@ -113,4 +113,4 @@ def read_lock(file: Path) -> PackageLock:
         return PackageLock.parse(json.loads(file.read_bytes()))
     except (OSError, ValueError, TypeError, KeyError) as exc:
         cause = exc.strerror if isinstance(exc, OSError) else f"it is not a lock file ({exc})"
-        raise StackError("read", str(file), str(cause), "Create a lock with `tiering servers lock`.") from exc
+        raise StackError("read", str(file), str(cause), "Create a lock with `tiering servers lock FILE`.") from exc

@@ -73,7 +73,7 @@ class LakeObjectArchival(TransitionEffects):
                 f"{unit.location} is {stat.storage_class}, {stat.size} bytes, sha256 {stat.sha256}; "
                 f"expected {target_class}, {unit.size_bytes} bytes, sha256 {unit.sha256}",
                 "Check that the store supports this class, compare the object with a backup, "
-                "then run `tiering release`.",
+                f"then run `tiering release {context.unit.name}`.",
             )
         return context.mark_verified()
 

@@ -94,8 +94,8 @@ def follow_lake(stores: Stores, tables: Collection[str], *, is_routine: bool = F
             try:
                 _refresh_in_time(stores, *registration, table)
             except TieringError as exc:
-                message = "catalog %s is stale, and unreadable after an erasure, until `tiering lake register`: %s"
-                log.warning(message, registration[0], exc)
+                message = "catalog %s is stale, and unreadable after an erasure, until `tiering lake register %s`: %s"
+                log.warning(message, registration[0], registration[0], exc)
                 if isinstance(exc, StoreUnavailable):
                     # An outage then costs a run of many moves at most a tenth of its time.
                     _retry_at[registration] = began_at + 10 * (time.monotonic() - began_at)

@@ -17,6 +17,7 @@ Rejected alternatives:
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -42,6 +43,7 @@ from tiering.lifecycle.schema.columns import ColumnLayout, read_layout, record_l
 from tiering.lifecycle.schema.table_layout import read_table_layout
 from tiering.lifecycle.schema.value_changes import TableEvidence, describe_changes, record_changes
 from tiering.model import Column, Dataset, Form, LakeColumn, State, Tier
+from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.model.migration import ChangeKind, Conversion, MigrationState
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import table_evidence, takeover
@@ -219,8 +221,20 @@ def _reject_inherited_columns(dataset: Dataset, names: Collection[str]) -> None:
     for name in (dataset.time_column, dataset.subject):
         if name in names and dataset.children and not dataset.parent:
             cause = f"the moved rows of its children have a copy of {name}"
-            hint = f"Give --keep {name}, run `tiering untier {dataset.name}`, and UPDATE the rows that have returned."
-            raise errors.BadArgument("convert", dataset.name, cause, hint)
+            raise errors.BadArgument("convert", dataset.name, cause, _describe_migration_after_untier(dataset, name))
+
+
+def _describe_migration_after_untier(dataset: Dataset, column: str) -> str:
+    """Return the remedy for a change that cannot be applied to moved rows.
+
+    The migration is reverted first, because nothing tells the returned rows from those that it has already changed.
+    """
+    return (
+        f"If a migration has already changed {column} in the table, revert that migration. "
+        f"Run `tiering convert {dataset.name} --keep {shlex.quote(column)}` and `tiering untier {dataset.root.name}`. "
+        "When every row is back in the table, run the migration, so that it changes each row once. "
+        f"Then run `tiering untier {dataset.root.name} --resume-tiering`."
+    )
 
 
 def _apply_answers(
@@ -259,7 +273,7 @@ def _apply_answers(
         return state, replace(last, expressions=last.expressions | unchanged | expressions), settled
 
     if request.discards_rows and all(change.kind is not ChangeKind.ROWS for change in state.changes):
-        hint = f"To delete rows in every tier, run `tiering delete {dataset.name}`."
+        hint = f"To delete rows in every tier, run `tiering delete {dataset.name} --where CONDITION`."
         raise errors.BadArgument("convert", dataset.name, "no truncation or replacement of its table is open", hint)
     if request.discards_rows is not None:
         # A truncation or replacement is recorded as a change of field id 0.
@@ -271,7 +285,7 @@ def _apply_answers(
     for column in layout.retyped:
         if column.name in layout.identifying and column.field_id in expressions:
             cause = f"{column.name} identifies the moved rows, so its type and its values cannot both change"
-            hint = f"Revert it, give --keep {column.name}, run `tiering untier {dataset.root.name}`, and migrate."
+            hint = _describe_migration_after_untier(dataset, column.name)
             raise errors.BadArgument("convert", dataset.name, cause, hint)
     # Repeating a finished command must not apply an expression such as `amount * 100` a second time.
     if repeated_ids := find_repeated_expressions(state, expressions):
@@ -390,8 +404,7 @@ def _require_rebuildable(stores: Stores, dataset: Dataset, converter: RowConvert
     with stores.warm.transaction("convert", dataset.name) as connection:
         converter.validate(connection, dataset.name)
     for hold in read_holds(stores, dataset).holds:
-        hint = "Lift the hold first: `tiering hold lift`."
-        raise errors.HeldError("convert", dataset.name, f"rows are under legal hold: {hold.reason}", hint)
+        raise errors.HeldError("convert", dataset.name, f"rows are under legal hold: {hold.reason}", LIFT_HOLD_HINT)
     cold = [record for record in _list_pending_units(stores, dataset, converter) if record.tier is Tier.COLD]
     if not converter.conversion.discards_rows:
         readable.require_all_readable(stores, cold, now)

@@ -22,6 +22,7 @@ from tiering.lifecycle.planning.survey import list_remaining_units
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import DROPPED_TABLE_GUIDE, is_dropped
 from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
+from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.model.text import format_time
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MoveDetails
@@ -42,8 +43,9 @@ def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Reside
     """
     if not is_dropped(stores, dataset):
         hint = (
-            f"If a new table has its name, run `tiering convert {dataset.name} --discard-rows`. "
-            f"To choose rows, use `tiering delete`. {DROPPED_TABLE_GUIDE}"
+            f"If a new table has its name, run `tiering convert {dataset.name} --discard-rows`, which deletes the "
+            "moved rows of the former table and cannot be undone. "
+            f"To choose rows, use `tiering delete {dataset.name} --where CONDITION`. {DROPPED_TABLE_GUIDE}"
         )
         raise errors.BadArgument("discard", dataset.name, "it is not the dataset of a dropped table", hint)
     residences = []
@@ -55,7 +57,7 @@ def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Reside
 
 def _require_unprotected(stores: Stores, dataset: Dataset, now: datetime) -> None:
     for hold in read_holds(stores, dataset).holds:
-        hint = "Nothing was discarded. When the hold has ended, run `tiering hold lift`."
+        hint = f"Nothing was discarded. {LIFT_HOLD_HINT}"
         raise errors.HeldError("discard", dataset.name, f"rows are under legal hold: {hold.reason}", hint)
     records = [record for record in stores.ledger.units(dataset.name, fingerprints=False) if record.tier is Tier.COLD]
     if not records or not stores.objects.is_lockable():

@@ -61,7 +61,10 @@ def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: 
         PermanentError: the range is empty, or this is a files dataset.
     """
     if not kind_of(dataset).has_rows:
-        hint = "Its objects are read in place. Restore archived ones with `tiering objects restore`."
+        hint = (
+            "Its objects are read in place. "
+            f"Restore archived ones with `tiering objects restore --dataset {dataset.name}`."
+        )
         raise errors.PermanentError("rehydrate", dataset.name, f"a dataset of {dataset.form}", hint)
     residences, _ = survey_dataset(stores, dataset)
     with stores.warm.transaction("list copies of", dataset.name, read_only=True) as connection:

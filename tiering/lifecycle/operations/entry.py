@@ -94,7 +94,7 @@ def _require_datasets(
         with stores.warm.transaction("list", "erasures", read_only=True) as connection:
             is_unfinished = has_open_erasure(connection)
         if is_unfinished:  # it may have cleared a unit, but not yet its trash
-            hint = "Run `tiering erase` for that person again, so that their rows cannot come back."
+            hint = "Run `tiering erase --user ID --reason TEXT` for that person again, so that no row comes back."
             raise errors.HeldError(operation.verb, datasets[0].name, "an erasure is unfinished", hint)
 
 

@@ -62,12 +62,15 @@ NOTE_CODES = frozenset(
 """Findings that are not inconsistencies: leftovers of a crash or a reconciled restore, and limits of the check."""
 
 _SCRUB_REMEDY = (
-    "Run `tiering scrub --object` with its location, which restores it from a version, a mirror or the vault."
+    "Run `tiering scrub --object LOCATION`, which restores the object from a version, a mirror or the vault."
 )
 
 FSCK_REMEDIES: dict[FindingCode, str] = {
     FindingCode.MISSING_TABLE: "Restore the table from a backup under this name, then run `tiering fsck` again.",
-    FindingCode.UNKNOWN_PARTITION: "Detach it if it was attached manually; its rows are visible but will never move.",
+    FindingCode.UNKNOWN_PARTITION: (
+        "Its rows are visible, but will never move. If it was attached manually, detach it. Queries then no longer "
+        "return its rows, so export those that you need, and load them with `tiering load FILE --dataset DATASET`."
+    ),
     FindingCode.TWO_COPIES: "Run `tiering run hot-to-warm` again; it retires the hot copy.",
     FindingCode.OVERLAP: "Run `tiering reconcile`, then `tiering run merge`. Until then, rows may be counted twice.",
     FindingCode.MISSING_OBJECT: (
@@ -108,7 +111,8 @@ FSCK_REMEDIES: dict[FindingCode, str] = {
     ),
     FindingCode.MISSING_METADATA: "Restore the lake from a backup, or run `tiering reconcile`.",
     FindingCode.REUSED_KEY: (
-        "Both rows are kept. Change or delete the newer one in your table, or remove one with `tiering delete`: "
+        "Both rows are kept. Change or delete the newer one in your table, or remove one with "
+        "`tiering delete DATASET --where CONDITION`. The condition must select only one of the two rows: "
         "see docs/runbooks/quarantine.md."
     ),
     FindingCode.UNCHECKED_INDEX: "Queries cannot evaluate this unique index. Merges still check it within each unit.",
@@ -116,8 +120,8 @@ FSCK_REMEDIES: dict[FindingCode, str] = {
         "Undo the edit of the policy file. Until then the dataset is not read, moved or checked."
     ),
     FindingCode.UNKNOWN_DATASET: (
-        "Put the dataset back into the policy file. To remove it, first run `tiering untier` on it; "
-        "or, if its table was dropped, `tiering discard`, and let the sweep finish."
+        "Put the dataset back into the policy file. To remove it, first run `tiering untier DATASET`; "
+        "or, if its table was dropped, `tiering discard DATASET`, and let the sweep finish."
     ),
     FindingCode.STUBS_DIFFER: "Run `tiering gateway rebuild`. Until then the gateway refuses the collection.",
     FindingCode.MISSING_ORIGINAL: (

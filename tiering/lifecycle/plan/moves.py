@@ -189,10 +189,8 @@ def _decide_unit(
         text = f"{residence.lease_owner} is moving it: {residence.move_transition} at {residence.move_state}"
         return (Reason("leased", f"{text}; if that run dies, the next one resumes the move"),)
     if residence.move_state is State.QUARANTINED or residence.quarantine:
-        hint = "fix the cause, then run: tiering release"
-        return (
-            Reason("quarantined", f"{residence.quarantine or 'a checkpoint failed'}; {hint} {residence.unit.name}"),
-        )
+        hint = f"fix the cause, then run: tiering release {residence.unit.name}"
+        return (Reason("quarantined", f"{residence.quarantine or 'a checkpoint failed'}; {hint}"),)
     if residence.move_state in RESUMABLE_STATES and residence.move_transition is not None:
         # An open move is resumed before a new transition is chosen, because a unit can have only one.
         return _resume_open_move(case, residence.move_transition, transitions)
@@ -413,7 +411,7 @@ def _stay_reasons(case: _UnitCase) -> tuple[Reason, ...]:
         text = (
             f"{plural(residence.late_count, 'late row')} waiting: the merge needs its object restored from deep archive"
         )
-        reasons.append(Reason("deep_archive", f"{text}: tiering rehydrate"))
+        reasons.append(Reason("deep_archive", f"{text}: {_rehydrate_command(residence.unit)}"))
     if next_step := _next_step(case):
         reasons.append(_waiting_reason(*next_step, case))
     elif not reasons:
@@ -512,8 +510,13 @@ def _additional_reasons(case: _UnitCase) -> list[Reason]:
         text = f"a read copy is in the warm tier until {format_time(residence.rehydrated_until)}"
         reasons.append(Reason("rehydrated", text, residence.rehydrated_until))
     if residence.storage_class is StorageClass.DEEP_ARCHIVE and not residence.late_count:
-        reasons.append(Reason("deep_archive", "reading it needs a restore, which takes hours: tiering rehydrate"))
+        text = f"reading it needs a restore, which takes hours: {_rehydrate_command(residence.unit)}"
+        reasons.append(Reason("deep_archive", text))
     return reasons
+
+
+def _rehydrate_command(unit: Unit) -> str:
+    return f"tiering rehydrate {unit.dataset} --from {unit.begin:%Y-%m-%dT%H:%MZ} --to {unit.end:%Y-%m-%dT%H:%MZ}"
 
 
 def _kept_hot_reason(dataset: Dataset, residence: Residence) -> Reason:

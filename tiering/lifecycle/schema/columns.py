@@ -142,7 +142,10 @@ def _try_record_layout(stores: Stores, dataset: Dataset, actor: str) -> ColumnLa
         lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
         if any(column.field_id > COLUMNS_MAX for column in lineage.columns):
             cause = f"it has had more than {COLUMNS_MAX} columns, including dropped ones"
-            hint = "Drop the newest columns. To keep them, run `tiering untier` before you add them again."
+            hint = (
+                "Drop the newest columns. That deletes their values, so first copy any that you need to another table. "
+                f"To have these columns, run `tiering untier {dataset.root.name}` before you add them again."
+            )
             raise errors.SchemaMismatch("record columns of", dataset.name, cause, hint)
         put_columns(connection, dataset.name, source, lineage.columns)
         field_ids = {

@@ -18,6 +18,8 @@ Rejected alternatives:
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -26,8 +28,23 @@ from tiering.model.text import format_time
 from tiering.stores.ledger.columns import moved_without_column_until
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.added_columns import initial_values
+from tiering.stores.postgres.partitions import quote_name
 
-UNKNOWN_REMEDY = "To correct them, INSERT those rows into the hot table again, or use `tiering convert --set`."
+
+def describe_filling(dataset: str = "DATASET", column: str = "COLUMN") -> str:
+    """Return the remedy for moved rows whose value in an added column is unknown.
+
+    Without `coalesce`, the expression would also replace the values of the rows that moved after the column was added.
+    """
+    column_sql = column if re.fullmatch("[a-z_][a-z0-9_]*|COLUMN", column) else quote_name(column)
+    assignment = shlex.quote(f"{column} = coalesce({column_sql}, EXPRESSION)")
+    return (
+        f"To fill the NULLs of the moved rows, run `tiering convert {dataset} --set {assignment}`. "
+        f"To accept them, run `tiering convert {dataset} --keep {shlex.quote(column)}`."
+    )
+
+
+UNKNOWN_REMEDY = describe_filling()
 
 
 def resolve_initial_defaults(

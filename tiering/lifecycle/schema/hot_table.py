@@ -42,7 +42,7 @@ def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]
 def _require_history_view_possible(stores: Stores, dataset: Dataset) -> None:
     if not stores.is_one_database:
         cause = "`cold_rows: read` needs the hot and warm tiers in one database: a view cannot read two in one snapshot"
-        hint = "Write `cold_rows: error`, and use `tiering query`."
+        hint = "Write `cold_rows: error`, and use `tiering query SQL`."
         raise errors.SchemaMismatch("install", dataset.name, cause, hint)
     for other in stores.policies.datasets:
         if other.cold_rows is ColdRows.READ and other.name != dataset.name and view_name(other) == view_name(dataset):

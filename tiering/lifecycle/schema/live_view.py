@@ -150,7 +150,7 @@ def _replace_views(stores: Stores, connection: Connection, dataset: Dataset, vie
 
 def release_tables(connection: Connection, dataset: Dataset) -> None:
     """Until `create_view`, replace the views by ones that keep their grants, depend on no table, and raise."""
-    hint = "Run `tiering install`. If a column has a new type, also run `tiering convert`."
+    hint = f"Run `tiering install`. If a column has a new type, also run `tiering convert {dataset.name}`."
     _disable_views(connection, dataset, "is out of date", hint, keeps_types=True)
 
 
@@ -344,17 +344,21 @@ def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: b
     axis = time_axis(dataset)
     if is_one_database and not axis.has_marker_bounds:
         message = f"live.{name} has cold rows, and cannot tell from {dataset.time_column} whether a query reaches them"
-        hint = f"Write `cold_rows: read` in the policy, run `tiering rehydrate {name}` for all cold units,"
+        hint = (
+            "Write `cold_rows: read` in the policy, "
+            f"run `tiering rehydrate {name} --from TIME --to TIME` for all cold units,"
+        )
     elif is_one_database:
         relation = f"live.{name}_within" if within else f"live.{name}"
         message = f"this query of {relation} reaches cold rows, which are in the lake"
         hint = (
-            f"Limit {dataset.time_column} to a range without cold rows, run `tiering rehydrate {name}` for the range,"
+            f"Limit {dataset.time_column} to a range without cold rows, "
+            f"run `tiering rehydrate {name} --from TIME --to TIME` for the range,"
         )
     else:
         message = f"live.{name} has only this database's rows, because the hot and warm tiers are in two databases"
         hint = f"Read {dataset.hot_table} for the hot rows (`tiering rehydrate` does not help here),"
-    hint += " or use `tiering query`. SET tiering.cold_rows = omit accepts an incomplete answer."
+    hint += " or use `tiering query SQL`. SET tiering.cold_rows = omit accepts an incomplete answer."
     # Not a plain NULL, from which the planner would conclude that a filter on the column excludes the table.
     opaque_null = sql.SQL("CASE half WHEN 0 THEN NULL::{0} ELSE NULL::{0} END AS {1}")
     select_list = sql.SQL(", ").join(

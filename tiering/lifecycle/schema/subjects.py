@@ -15,6 +15,7 @@ from tiering import errors
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
+from tiering.lifecycle.schema.defaults import describe_filling
 from tiering.lifecycle.schema.value_changes import describe_changes, inspect_table, is_altered, read_change_state
 from tiering.model import Column, Dataset, Kind, Tier
 from tiering.model.kinds import select_by_kind
@@ -219,7 +220,7 @@ def _find_stale_values(stores: Stores, layout: ColumnLayout, subject: SubjectCol
         return None
     if subject.unknown_until and min(begins) < subject.unknown_until:
         cause = f"rows before {format_time(subject.unknown_until)} moved before {subject.name} was added and filled"
-        return cause, f"Fill it with `tiering convert {dataset.name} --set`, or accept their NULLs with `--keep`."
+        return cause, describe_filling(dataset.name, subject.name)
     state = read_change_state(stores, dataset)
     if state.facts.columns and not layout.is_dropped and is_altered(stores, dataset, state):
         state = inspect_table(stores, dataset, layout).state

@@ -80,7 +80,11 @@ class WaitingRows:
         self._update(dataset, assignments, where)
         if self._count_parentless(dataset) > parentless_count:
             cause = "it would separate child rows from their parent rows"
-            hint = "Change the newer row that has the key instead, or export these rows and drop them."
+            hint = (
+                "Change the newer row that has the key instead. Or export these rows with "
+                "`tiering withheld DATASET --out FILE`, once for this dataset and once for each of its children, and "
+                f"then drop them and their children with `tiering withheld {dataset.name} --where CONDITION --drop`."
+            )
             raise errors.BadArgument("correct withheld rows of", dataset.name, cause, hint)
 
     def apply_delete_actions(self, dataset: Dataset, tiered_tables: Collection[str]) -> None:

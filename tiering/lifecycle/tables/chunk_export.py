@@ -191,7 +191,8 @@ def _copy_pieces(context: MoveContext, chunks: Sequence[Chunk]) -> Fingerprint:
     fingerprint = reduce(operator.add, fingerprints)
     if fingerprint.row_count != row_count:
         cause = f"its chunks have {row_count:,} rows by their batches, but {fingerprint.row_count:,} were read"
-        raise errors.FingerprintMismatch("seal", subject, cause, "REINDEX the chunks, and `tiering release` the unit.")
+        hint = f"REINDEX the chunks, and run `tiering release {context.unit.name}`."
+        raise errors.FingerprintMismatch("seal", subject, cause, hint)
     return fingerprint
 
 

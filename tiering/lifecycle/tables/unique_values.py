@@ -26,7 +26,9 @@ def require_unique_values(context: MoveContext, count_conflicts: Callable[[Uniqu
         if count := count_conflicts(index) or late_count:
             cause = f"late rows repeat {plural(count, 'value')} of the unique index {index.name} that moved rows have"
             hint = (
-                "`tiering fsck --deep` shows examples. Delete the older or the newer rows, or keep both with "
-                "`tiering release --force`: see docs/runbooks/quarantine.md."
+                "`tiering fsck --deep` shows examples. Delete one row of each pair with "
+                f"`tiering delete {context.dataset.name} --where CONDITION`. A condition on the repeated value alone "
+                "would delete both rows. Or keep both with "
+                f"`tiering release {context.unit.name} --force --reason TEXT`: see docs/runbooks/quarantine.md."
             )
             raise errors.DuplicateRows("merge", subject, cause, hint)

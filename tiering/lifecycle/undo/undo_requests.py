@@ -126,7 +126,8 @@ def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_he
         else:
             refusal = (
                 f"its retention of {policy.dataset.policy.retention} is over, so the next run would expire it again; "
-                "extend `retention` in the policy file, or place a hold with `tiering hold place`"
+                "extend `retention` in the policy file, "
+                f"or place a hold with `tiering hold place {policy.dataset.name} --reason TEXT`"
             )
     elif move.details.is_discard and not is_dropped(stores, policy.dataset):
         warning = f"{policy.dataset.hot_table} was created after the discard, and inherits these rows"

@@ -181,7 +181,7 @@ def _effects_of(dataset: Dataset) -> UntierEffects:
 
 def _validate_request(dataset: Dataset, begin: datetime | None, end: datetime | None) -> None:
     if dataset.form is Form.FILES:
-        hint = "Restore archived objects with `tiering objects restore`."
+        hint = f"Restore archived objects with `tiering objects restore --dataset {dataset.name}`."
         raise errors.BadArgument("untier", dataset.name, "files never leave their bucket", hint)
     if dataset.parent:
         hint = f"Run `tiering untier {dataset.root.name}`."

@@ -18,6 +18,7 @@ from tiering.lifecycle.untier import api as untier
 from tiering.lifecycle.untier import tables as untier_tables
 from tiering.lifecycle.untier.obstacles import find_untier_obstacles
 from tiering.model import Dataset, Form, Unit
+from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
@@ -79,8 +80,7 @@ def change_withheld(
                 if not (count := waiting.count(dataset, sql.SQL(where))):
                     continue
                 if reason := lock_dataset_holds(stores, ledger, root).reason_for(unit):
-                    hint = "Lift the hold first: `tiering hold lift`."
-                    raise errors.HeldError(operation, unit.name, f"under legal hold: {reason}", hint)
+                    raise errors.HeldError(operation, unit.name, f"under legal hold: {reason}", LIFT_HOLD_HINT)
                 if assignments is None:
                     waiting.remove(dataset, sql.SQL(where))
                 else:

@@ -29,7 +29,7 @@ def decide_scaling(samples: Sequence[Sample], policy: ScalingPolicy, state: Scal
     if decision.action is Action.STAY:
         return decision
     if decision.action is Action.IN and not state.may_scale_in:
-        reason = f"{decision.reason}; but this store is scaled in only by `tiering scale apply --to` or `--replicas`"
+        reason = f"{decision.reason}; but this store is scaled in only by `tiering scale apply` with --to or --replicas"
         return Decision(Action.STAY, state.nodes, reason)
     if state.busy:
         return Decision(Action.STAY, state.nodes, f"{decision.reason}; but {state.busy}", now + MINUTE)

@@ -116,7 +116,9 @@ class Ledger:
             records = {row[0]: _move_from_row(row) for row in fetch(connection, statement, (list(move_ids),))}
         for move_id in move_ids:
             if move_id not in records:
-                raise errors.NotFound("read move", str(move_id), "no such move", "List moves with `tiering explain`.")
+                raise errors.NotFound(
+                    "read move", str(move_id), "no such move", "List moves with `tiering explain DATASET`."
+                )
         return [records[move_id] for move_id in move_ids]
 
     def moves(self, dataset: str | None, states: Sequence[State], begin: datetime | None = None) -> list[MoveRecord]:
@@ -242,7 +244,9 @@ class Ledger:
                 (force_reason, dataset, begin),
             )
             if row is None:
-                raise errors.NotFound("release", unit_name, "not quarantined", "See `tiering explain` for its state.")
+                raise errors.NotFound(
+                    "release", unit_name, "not quarantined", "See `tiering explain DATASET` for its state."
+                )
             append_audit(connection, actor, "release", dataset, begin, {"forced_because": force_reason})
         return _move_from_row(row)
 

@@ -83,7 +83,9 @@ _HINTS: dict[type[TieringError], str] = {
     errors.Unsupported: f"`tiering doctor` names what the store lacks, and {REFERENCE} has the options of its URL.",
     errors.StoreFull: "Free or add space in the object store, then run again.",
     errors.SettingsError: "Check TIERING_S3_URL, TIERING_S3_REGION and the bucket's name.",
-    errors.InDeepArchive: "Request a restore with `tiering objects restore` (it takes hours), then run this again.",
+    errors.InDeepArchive: (
+        "Request a restore with `tiering objects restore --dataset DATASET` (it takes hours), then run this again."
+    ),
     errors.CorruptCopy: "The bytes changed in transit; keep the source and check the network and the disk.",
 }
 

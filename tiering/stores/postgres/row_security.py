@@ -106,7 +106,8 @@ def require_every_row(connection: Connection, dataset: Dataset) -> None:
     if fetch_value(connection, "SELECT row_security_active(to_regclass(%s)::oid)", (partitions.regclass(table),)):
         cause = f"row-level security on {table} applies to this role, and cannot be applied to the lake"
         hint = (
-            f"Read live.{dataset.name} in PostgreSQL, after `tiering rehydrate` for cold rows; "
+            f"Read live.{dataset.name} in PostgreSQL, "
+            f"after `tiering rehydrate {dataset.name} --from TIME --to TIME` for cold rows; "
             "or use a role with BYPASSRLS."
         )
         raise errors.AccessDenied("query", dataset.name, cause, hint)

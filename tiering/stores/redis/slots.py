@@ -249,7 +249,7 @@ class _KeyMigrator:
             if "OOM command not allowed" not in str(exc):
                 raise
             cause = "it is full of keys that cannot be evicted"
-            hint = "Raise its maxmemory, or add a node with `tiering scale apply --to`."
+            hint = "Raise its maxmemory, or add a node with `tiering scale apply --to NODES`."
             raise errors.StoreFull("move slots to", f"Redis {self._target.address}", cause, hint) from exc
         # The first call measures the round-trip time. What the second takes beyond that is the source's pause.
         pause = time.monotonic() - listed_at - (listed_at - started_at)

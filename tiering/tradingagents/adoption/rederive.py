@@ -20,6 +20,7 @@ from tiering.ingest import NOT_SAME, read_digests
 from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, Form
+from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.query import quote_identifier, quote_literal
 from tiering.query.api import query
 from tiering.stores.opening import Stores
@@ -137,6 +138,6 @@ def _delete_positions(stores: Stores, suspects: Suspects, is_dry: bool) -> Delet
     if count and not is_dry:
         with begin_operation(stores, Operation.DELETE, "adopt", [require_dataset(stores, POSITIONS)]):
             if stores.ledger.holds(POSITIONS):
-                raise HeldError("delete from", POSITIONS, "it is under legal hold", "Lift it: `tiering hold lift`.")
+                raise HeldError("delete from", POSITIONS, "it is under legal hold", LIFT_HOLD_HINT)
             count = ledger.wrong_positions(stores, suspects, removes=True)
     return Deleted(POSITIONS, count, ())

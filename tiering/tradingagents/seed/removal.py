@@ -22,6 +22,7 @@ from tiering.deletion.plan import SelectedKeys, Span
 from tiering.lifecycle import Operation, begin_operation, lock_dataset_holds
 from tiering.lifecycle import api as lifecycle
 from tiering.model import Dataset, Form
+from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.query import quote_identifier
 from tiering.stores.bson.columns import MD5_COLUMN
 from tiering.stores.bson.encode import encode_document
@@ -180,5 +181,4 @@ def _find_sample_versions(stores: Stores, key: str, data: bytes) -> list[tuple[s
 
 def _require_no_hold(dataset: Dataset, reason: str | None) -> None:
     if reason:
-        hint = "Run it again after `tiering hold lift`."
-        raise errors.HeldError(OPERATION, dataset.name, f"under legal hold: {reason}", hint)
+        raise errors.HeldError(OPERATION, dataset.name, f"under legal hold: {reason}", LIFT_HOLD_HINT)
