@@ -192,7 +192,7 @@ def _exclude_rows(comparison: Comparison, now: datetime) -> None:
     if any(erasure.opened_at >= comparison.restored_at for erasure in registry.requests):
         comparison.warnings.append(
             "Somebody was erased since. Their rows stay away only if a `subject` named them at that time, "
-            "so check with `tiering erase --verify` afterwards."
+            "so check with `tiering erase --verify --user ID` afterwards."
         )
     for dataset in comparison.datasets:
         if dataset.tenant_retention is None:

@@ -141,7 +141,8 @@ class DocumentComparison(Comparison):
             raise errors.BadArgument("repair", name, cause, "Check its name, or choose another time.")
         if options.keys() & {"viewOn", "timeseries", "capped"}:
             cause = "it is a view, a time series or capped"
-            raise errors.Unsupported("repair", name, cause, "Make a side copy with `tiering restore`.")
+            hint = "Make a side copy with `tiering restore --store mongodb --to TIME --into URL`."
+            raise errors.Unsupported("repair", name, cause, hint)
         self._options = options
         self._indexes = mongo.read_earlier_indexes(self.side.hot_documents, name)
         if any(index["name"] == MARKER_INDEX["name"] for index in self._indexes) and not self.datasets:

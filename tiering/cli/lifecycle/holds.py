@@ -122,7 +122,7 @@ def _find_hold(stores: Stores, subject: str, begin: str | None) -> tuple[str, da
 
     matches = find_named_holds(stores, subject) if begin is None else []
     if len(matches) > 1:
-        hint = f"Choose one: `tiering hold lift {subject.partition('/')[0]} --from TIME`."
+        hint = f"Choose one: `tiering hold lift {subject.partition('/')[0]} --from TIME --reason TEXT`."
         raise errors.BadArgument("lift hold on", subject, "several holds begin in that hour", hint)
     if matches:
         return matches[0]

@@ -209,7 +209,10 @@ def map_value_errors(subject: str) -> Iterator[None]:
     try:
         yield
     except (psycopg2.DataError, psycopg2.IntegrityError) as exc:
-        hint = "Run `tiering convert` with a --set that handles this value. Finished units stay as they are."
+        hint = (
+            "Run `tiering convert DATASET --set 'COLUMN = EXPRESSION'` with an expression that handles this value. "
+            "Finished units stay as they are."
+        )
         raise errors.PermanentError("convert rows for", subject, str(exc.diag.message_primary), hint) from exc
 
 
