@@ -129,7 +129,9 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime, 
     holds = read_holds(stores, selection.dataset)
     if held_units := sorted(unit for unit in selection.keys if holds.reason_for(unit)):
         cause = f"{_describe_units(held_units)} under legal hold: {holds.reason_for(held_units[0])}"
-        raise errors.HeldError(operation, name, cause, f"{remedy} lift the hold: `tiering hold lift`.")
+        raise errors.HeldError(
+            operation, name, cause, f"{remedy} lift the hold: `tiering hold lift HOLD --reason TEXT`."
+        )
     load_platform().require_deletable_rows(stores, selection.dataset, selection.keys, now)
     cold = list_cold_records(selection.keys, selection.homes)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):

@@ -74,7 +74,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
         interrupted_number = interrupted_numbers.get(item.begin)
         refusal = ""
         if move.move_id < discard_number:
-            refusal = "its rows are from before `tiering convert --discard-rows`, which has no undo"
+            refusal = f"its rows are from before `tiering convert {dataset.name} --discard-rows`, which has no undo"
         elif move.move_id < discard_move_id:
             refusal = "its rows are from before `tiering discard`, and return only if that is undone"
         elif root_tiers.get(item.begin) is Tier.EXPIRED and root_move.details.tier != Tier.EXPIRED:
