@@ -156,7 +156,7 @@ def _reject_identifying_columns(dataset: Dataset, names: Sequence[str]) -> None:
     roles[dataset.time_column] = "the time, which decides a row's unit"
     for name in names:
         if name in roles:
-            hint = "Write the rows again with the new value, and remove the old ones with `tiering delete`."
+            hint = f"Export the rows, run `tiering delete {dataset.name} --where CONDITION`, and write anew."
             raise errors.BadArgument("update", dataset.name, f"{name} is {roles[name]}", hint)
 
 
