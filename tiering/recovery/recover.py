@@ -376,7 +376,7 @@ def _pair_with_destinations(
         by_name |= {str(backups.store): backups, f"{backups.store}/{backups.source}": backups}
 
     if timeline and not any(name.startswith(StoreName.POSTGRESQL) for name in into):
-        hint = "For MongoDB, use `tiering restore --timeline`."
+        hint = "For MongoDB, use `tiering restore --store mongodb --timeline NAME --into URL`."
         raise errors.BadArgument("recover", f"timeline {timeline}", "PostgreSQL is not among the stores", hint)
     for name, place in into.items():
         if name not in by_name or not place:

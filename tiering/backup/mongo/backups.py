@@ -341,7 +341,7 @@ def _remarks_on(result: RestoredServer, *, holds_ttl: bool) -> Iterator[str]:
         if counts:
             yield f"it would delete {counts} within an hour"
     elif counts:
-        yield f"WARNING: TTL expiry deletes {counts} within an hour; `tiering restore --hold-ttl` keeps them"
+        yield f"WARNING: TTL expiry deletes {counts} within an hour; a restore with --hold-ttl keeps them"
 
 
 @contextmanager

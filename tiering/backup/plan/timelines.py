@@ -129,7 +129,7 @@ class Timelines:
             if self.unconfirmed:
                 cause = f"timeline {self.unconfirmed.name} is of another replica set than the earlier backups: {self}"
                 hint = (
-                    "Name a time, or the timeline with `tiering restore --timeline` (docs/runbooks/restore.md). "
+                    "Name a time, or give `tiering restore` a timeline in --timeline (docs/runbooks/restore.md). "
                     "Only if that server has the primary's data, "
                     f"run `tiering backup mongodb --primary --source {self.subject.partition('/')[2]}`."
                 )

@@ -123,7 +123,10 @@ def _require_unexpired(context: MoveContext, batches: Iterator[RawBatch]) -> Non
         counts += Counter({index["name"]: count_expired(server, collection, index, batch) for index in indexes})
     for name, count in counts.items():
         cause = f"its TTL index {name} would at once delete {plural(count, 'document')} of {context.unit.name}"
-        hint = "Drop the index or lengthen its TTL. If they are meant to expire, remove them with `tiering delete`."
+        hint = (
+            "Drop the index or lengthen its TTL. If they are meant to expire, "
+            f"remove them with `tiering delete {context.dataset.name} --where CONDITION`."
+        )
         raise errors.SchemaMismatch("untier into", collection, cause, hint)
 
 

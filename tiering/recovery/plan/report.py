@@ -18,7 +18,7 @@ ACTIONS = {
     "corrupt_backup": "Take a full backup now. Compare the object's versions in the bucket to find who changed it.",
     "wrong_key": "Fetch the key from its escrow (docs/runbooks/lost-key.md) before the backups are needed.",
     "failed_verification": "Check whether the primary has the same defect. If not, take a full backup of that store.",
-    "restore_failed": "The defect names the failed step. Repeat it manually with `tiering restore`.",
+    "restore_failed": "The defect names the failed step. Repeat it with `tiering restore --store STORE --into PLACE`.",
     "unavailable": "Run the drill again. If the bucket stays unreachable, see docs/runbooks/lost-region.md.",
     "log_gap": "Take a full backup now: times after the gap are not recoverable. Find out why archiving stopped.",
     "no_recovery_point": "The stores have no common recoverable time: check `tiering backups` for archive gaps.",

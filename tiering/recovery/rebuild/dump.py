@@ -29,7 +29,10 @@ def require_restorable(databases: list[DumpedDatabase], embedded_major: int) -> 
     for dumped in databases:
         if dumped.has_timescale or dumped.major_version > embedded_major:
             need = "TimescaleDB" if dumped.has_timescale else f"PostgreSQL {dumped.major_version}"
-            hint = "Restore into an empty database with `tiering recover` (docs/runbooks/managed-postgresql.md)."
+            hint = (
+                "Restore into an empty database with `tiering recover --to TIME --into postgresql=URL` "
+                "(docs/runbooks/managed-postgresql.md)."
+            )
             raise errors.Unsupported("rebuild", "PostgreSQL", f"the database {dumped.name} needs {need}", hint)
 
 

@@ -57,7 +57,9 @@ RECENT = timedelta(minutes=2)
 WATCH_SECONDS = 4.0
 """A recently written archive is listed at this interval, until even an idle archiver would have added to it."""
 
-_OWN_SERVERS = "Restore onto your own servers with `tiering recover` (docs/runbooks/lost-region.md)."
+_OWN_SERVERS = (
+    "Restore onto your own servers with `tiering recover --to TIME --into STORE=PLACE` (docs/runbooks/lost-region.md)."
+)
 
 
 @dataclass(frozen=True)
@@ -105,7 +107,10 @@ def require_no_installation(directory: Path, external: Collection[str]) -> None:
         AlreadyExists: there is a stack, or `.env` names a PostgreSQL server that may still be in use.
         SettingsError: the environment names an external PostgreSQL.
     """
-    hint = "Run it in an empty directory. To restore stores of an existing installation, use `tiering recover`."
+    hint = (
+        "Run it in an empty directory. To restore stores of an existing installation, "
+        "use `tiering recover --to TIME --into STORE=PLACE`."
+    )
     if any(any((directory / name).glob("*")) for name in (*SERVICES, REGIONS)):
         raise errors.AlreadyExists("rebuild in", str(directory), "it has the data of an installation", hint)
     if "postgres" in external:

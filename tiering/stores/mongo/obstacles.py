@@ -46,7 +46,8 @@ def find_type_obstacles(server: MongoDatabase, name: str, options: dict[str, Any
         yield Obstacle(f"{name} is a view of {options['viewOn']}", "Name the collection that stores the documents.")
     elif _is_gridfs(server, name):
         cause = f"{name} belongs to a GridFS bucket, whose files cannot be read once their documents have moved"
-        yield Obstacle(cause, "Leave it out of the policy; if documents have moved, run `tiering untier` first.")
+        remedy = "Leave it out of the policy; if documents have moved, run `tiering untier DATASET` first."
+        yield Obstacle(cause, remedy)
 
 
 def find_validator_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:

@@ -81,7 +81,10 @@ def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> boo
         # The WAL is not redirected as in a restore: a standby mixes these segments with those that it streams.
         if is_used_by_other_server(record, data_directory):
             cause = f"it creates tablespace {record.oid} in {record.location}, which another server uses"
-            hint = "Use `tiering restore`, which keeps tablespaces inside the data directory, or another machine."
+            hint = (
+                "Use `tiering restore --store postgresql --to TIME --into DIR`, which keeps tablespaces inside the "
+                "data directory, or another machine."
+            )
             raise PermanentError("fetch", name, cause, hint)
     write_private_file(path, data)
     return True

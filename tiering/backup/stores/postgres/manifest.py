@@ -178,7 +178,7 @@ def _parse_file_entry(entry: Mapping[str, object], subject: str) -> ManifestFile
     path = _entry_path(entry)
     algorithm = str(entry.get("Checksum-Algorithm"))
     if algorithm not in (CRC32C, SHA256) or not path:
-        hint = "Back up with `tiering backup`."
+        hint = "Back up with `tiering backup postgresql`."
         raise PermanentError("verify", subject, f"{path or 'a file'} has no CRC32C or SHA-256 in the manifest", hint)
     if (size := int(str(entry["Size"]))) < 0:
         raise _corrupt_error(subject, f"the manifest states {size} bytes of {path}")
