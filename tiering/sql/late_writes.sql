@@ -278,7 +278,8 @@ BEGIN
         ELSE
             cause := 'the statement does not set ' || array_to_string(omitted || doubtful, ', ');
         END IF;
-        remedy := 'Use `tiering load` with --on-conflict skip or replace, or write a complete row with '
+        remedy := 'Use `tiering load FILE --dataset DATASET` with --on-conflict skip or replace, '
+            'or write a complete row with '
             'ON CONFLICT DO UPDATE that sets every column from EXCLUDED.';
     ELSIF action = 'refuse' THEN
         RAISE EXCEPTION 'duplicate key value in %: a row with this key has left the hot tier', rule.hot_name
@@ -327,15 +328,17 @@ BEGIN
         RETURN CASE TG_OP WHEN 'DELETE' THEN OLD ELSE NEW END;
     ELSIF is_old THEN
         cause := 'removing a late row would bring back the row that it replaces';
-        remedy := 'Use `tiering delete` to delete the row from every tier. To withdraw only the correction, first run '
-            'SET LOCAL tiering.late = ''replace''.';
+        remedy := 'Use `tiering delete DATASET --where CONDITION` to delete the row from every tier. '
+            'To withdraw only the correction, first run SET LOCAL tiering.late = ''replace''.';
     ELSIF place = 'stored' THEN
         RAISE EXCEPTION 'duplicate key value in %: a row with this key has left the hot tier', rule.hot_name
             USING ERRCODE = 'unique_violation',
                 SCHEMA = split_part(rule.hot_name, '.', 1), TABLE = split_part(rule.hot_name, '.', 2);
     ELSE
         cause := 'the new key of the row may be in use';
-        remedy := 'Insert the row with its new key, and remove the old one with `tiering delete`.';
+        remedy := 'Check with `tiering query SQL` that no row has the new key, because an INSERT would replace that '
+            'row. If the key is free, insert the row with its new key. Then remove the old row with '
+            '`tiering delete DATASET --where CONDITION`, where the condition selects only the old key.';
     END IF;
     PERFORM tiering.refuse_late_write(rule, place, cause, remedy);
     RETURN NULL;
