@@ -233,7 +233,7 @@ def _describe_migration_after_untier(dataset: Dataset, column: str) -> str:
         f"If a migration has already changed {column} in the table, revert that migration. "
         f"Run `tiering convert {dataset.name} --keep {shlex.quote(column)}` and `tiering untier {dataset.root.name}`. "
         "When every row is back in the table, run the migration, so that it changes each row once. "
-        f"Then run `tiering untier {dataset.root.name} --resume-tiering`."
+        f"Then run `tiering convert {dataset.name}` and `tiering untier {dataset.root.name} --resume-tiering`."
     )
 
 

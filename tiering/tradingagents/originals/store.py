@@ -112,7 +112,9 @@ class Originals:
             lost_count += len(set(part)) - len(originals)
             yield from originals
         if lost_count:
-            hint = "Restore PostgreSQL to a later time, or `tiering undo` the delete that removed them."
+            hint = (
+                "Restore PostgreSQL to a later time. If a delete has removed them, run `tiering undo --delete NUMBER`."
+            )
             raise errors.VerificationError("read", namespace, f"no tier has {plural(lost_count, 'original')}", hint)
 
     def find(self, namespace: str, part: Sequence[VersionReference], now: datetime) -> list[Original]:
