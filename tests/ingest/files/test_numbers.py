@@ -13,6 +13,7 @@ import pytest
 from tests.ingest.files.parsing import prepared, read
 from tests.support.seeds import choose_seed
 from tiering import errors
+from tiering.ingest.files.plan.names import ROUND_REMEDY
 from tiering.ingest.files.plan.units import parse_unit
 from tiering.ingest.files.plan.values import NOISE, Notation, ParseProblems, read_numbers
 
@@ -123,7 +124,7 @@ def test_real_digits_are_kept_or_refused(chance):
         long = Decimal(chance.randrange(10**8, 10**12) * 10 + chance.randrange(1, 10)).scaleb(-9)
         for text in (str(long), str(ticks[0] + Decimal(1) / 512)):
             found, problems = parsed([text])
-            assert (problems.count, problems.remedy) == (1, "Use --round to round them"), text
+            assert (problems.count, problems.remedy) == (1, ROUND_REMEDY), text
 
 
 @pytest.mark.parametrize(

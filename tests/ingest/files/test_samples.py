@@ -134,10 +134,10 @@ def test_bars_of_minutes_and_hours() -> None:
     assert_bars("binance_renamed.csv", (*CRYPTO, "source=x"), HOURS)
 
 
-def test_fractional_volume_requires_the_round_option() -> None:
+def test_fractional_volume_is_refused_unless_it_is_rounded() -> None:
 
     for name, begin in (("ABCUSDT-1h-2024-12.csv", HOURS[0] - timedelta(days=1)), ("ABCUSDT-1h-2025-01.csv", HOURS[0])):
-        with pytest.raises(errors.SchemaMismatch, match="volume '1234.50000000' is not a valid bigint.*whole.*--round"):
+        with pytest.raises(errors.SchemaMismatch, match="volume '1234.50000000' is not a valid bigint.*whole.*--map"):
             read(SAMPLES / name, *CRYPTO)
         rows = read(SAMPLES / name, *CRYPTO, notation=parse_notation("", "", None, True))
         assert [(row["ts"], row["volume"]) for row in rows][0] == (begin, 1235)

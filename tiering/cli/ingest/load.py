@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 Words = list[str] | None
 FILES_SHOWN = 20
 UNITS_USUAL = 300
+FORMATS = ("csv", "json", "export")
 
 
 def load(
@@ -39,6 +40,13 @@ def load(
     dataset: Annotated[
         str, typer.Option("--dataset", help="Target. If the policy lacks the default, its only table is used.")
     ] = "market_bars",
+    file_format: Annotated[
+        str,
+        typer.Option(
+            "--format",
+            help="How to read text files, if the guess is wrong: csv, json, or export (of TradingAgents-CN).",
+        ),
+    ] = "",
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show how the files would be read and loaded.")
     ] = False,
@@ -54,7 +62,9 @@ def load(
     header: Annotated[
         str, typer.Option("--header", metavar="<names>", help="Names for the file's columns: date,open,close,-,volume.")
     ] = "",
-    sheets: Annotated[Words, typer.Option("--sheet", metavar="<name>", help="Load only this sheet or member.")] = None,
+    sheets: Annotated[
+        Words, typer.Option("--sheet", metavar="<name>", help="Load only this sheet, member or JSON list.")
+    ] = None,
     skipped_rows: Annotated[
         int, typer.Option("--skip-rows", min=0, max=10_000, help="Lines above the header, if it is not found.")
     ] = 0,
@@ -106,24 +116,22 @@ def load(
     from tiering.ingest.files import api
     from tiering.ingest.files.plan import ColumnOptions, parse_notation, require_zone
     from tiering.lifecycle import find_past_retention
-    from tiering.tradingagents.adoption import collections_in
 
     limit_heaps()
     is_zone_given = is_option_given(context, "zone")
     is_dataset_given = is_option_given(context, "dataset")
     if on_conflict not in api.CONFLICTS:
         raise typer.BadParameter(f"one of {', '.join(api.CONFLICTS)}", param_hint="--on-conflict")
+    if file_format and file_format not in FORMATS:
+        raise typer.BadParameter(f"one of {', '.join(FORMATS)}", param_hint="--format")
     if year_end and not re.fullmatch(r"\d\d-\d\d", year_end):
         raise typer.BadParameter("a month and a day, such as 12-31", param_hint="--year-end")
     paths, skipped_paths = find_files(file)
     if skipped_paths:
         output.note(f"skipped because of their file extension: {_abbreviate([path.name for path in skipped_paths])}")
     named_dataset = dataset if is_dataset_given else ""
-    is_vendor_news = dataset == "news" and not source_kind and all(map(api.is_vendor_news, paths))
-    if not is_vendor_news and (documents := collections_in(paths, named_dataset, source_kind)):
-        if constants or maps or ignored or header or sheets or skipped_rows:
-            cause = "not supported for exports of TradingAgents-CN"
-            raise typer.BadParameter(cause, param_hint="--set, --map, --ignore, --header, --sheet, --skip-rows")
+    has_table_options = bool(constants or maps or ignored or header or sheets or skipped_rows)
+    if documents := _find_exports(paths, named_dataset, source_kind, file_format, has_table_options):
         _load_documents(documents, named_dataset, on_conflict, dry_run=dry_run, as_json=as_json)
         return
     names = [name.strip() for name in header.split(",")] if header else []
@@ -136,6 +144,7 @@ def load(
         sheets=sheets or (),
         skipped_rows=skipped_rows,
         year_end=year_end,
+        text_format=file_format,
     )
     times = {"time_format": time_format, "repeated_hour": repeated_hour}
     given_zone = require_zone(zone) if is_zone_given else None
@@ -147,6 +156,7 @@ def load(
         target = api.describe_target(stores, dataset)
         with _completing_hints(context, paths), output.progress("reading") as advance:
             by_file = api.validate_files(paths, target, options, notation, encoding=codec, progress=advance)
+        by_file = [api.name_timeframes(stores, tables) for tables in by_file]
         all_tables = [table for tables in by_file for table in tables]
         _print_remarks(all_tables)
         if (units := api.count_units(stores, all_tables)) > UNITS_USUAL and _has_daily_bars(stores.policies, dataset):
@@ -164,6 +174,29 @@ def load(
         fields | {"files": files, "past_retention": past_retention}, as_json, output.record_table("loaded", fields)
     )
     output.notes(past_retention)
+
+
+def _find_exports(
+    paths: Sequence[Path], dataset: str, source_kind: str, file_format: str, has_table_options: bool
+) -> dict[Path, str]:
+    """Map the files to their collections if they are exports of TradingAgents-CN. For tables, the result is empty."""
+    from tiering.ingest.files.api import is_vendor_news
+    from tiering.tradingagents.adoption import collections_in
+
+    if file_format in ("csv", "json"):
+        return {}
+    is_guess = not file_format and not source_kind
+    if is_guess and dataset == "news" and all(map(is_vendor_news, paths)):
+        return {}
+    # The target dataset alone is weak evidence of an export, so an option for tables outweighs it.
+    exports = collections_in(paths, "" if has_table_options and not file_format else dataset, source_kind)
+    if file_format and not exports:
+        cause = "the file is not JSON, or nothing shows its collection; name that with --source-kind"
+        raise typer.BadParameter(cause, param_hint="--format")
+    if exports and has_table_options:
+        cause = "not supported for exports of TradingAgents-CN; if the file is a plain table, add --format json"
+        raise typer.BadParameter(cause, param_hint="--set, --map, --ignore, --header, --sheet, --skip-rows")
+    return exports
 
 
 @contextmanager
@@ -230,7 +263,13 @@ def _has_daily_bars(policies: Policies, dataset: str) -> bool:
 
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
-    from tiering.tradingagents.adoption import install_exported_datasets, load_export, read_documents, survey_platform
+    from tiering.tradingagents.adoption import (
+        install_exported_datasets,
+        load_export,
+        read_documents,
+        require_usable_documents,
+        survey_platform,
+    )
 
     with (
         open_current_stores() as stores,
@@ -242,12 +281,14 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
             output.note(f"collections skipped: {_abbreviate(names)}; `tiering adopt survey` shows why")
         if dry_run:
             _, counts = survey_platform(exported, advance)
+            require_usable_documents(exported, counts)
             rows = [(info.collection, info.documents, info.dataset, info.usable) for info in counts]
             table = output.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
             output.emit({"dry_run": True, "collections": counts}, as_json, table, invalid_documents_table(counts))
             return
         install_exported_datasets(stores, exported)
         results, counts = load_export(stores, exported, on_conflict, advance)
+        require_usable_documents(exported, counts)
         past_retention = past_retention_after_copy(stores, results)
     document = {"datasets": results, "collections": counts, "past_retention": past_retention}
     output.emit(document, as_json, datasets_table(results), invalid_documents_table(counts))

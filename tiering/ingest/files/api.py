@@ -27,19 +27,21 @@ from tiering.ingest.files.cache_keys import record_changed_rows
 from tiering.ingest.files.feed import Progress, ignore_progress, try_copy_in, try_copy_raw
 from tiering.ingest.files.formats import open_decompressed, open_sheets
 from tiering.ingest.files.inference import infer_reader
+from tiering.ingest.files.minute_bars import find_minute_names
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.documents import declared_columns, field_paths
-from tiering.ingest.files.plan.news import has_vendor_keys
+from tiering.ingest.files.plan.news import has_export_keys
 from tiering.ingest.files.plan.values import Notation, are_exact
 from tiering.ingest.files.plan.zones import require_zone
 from tiering.ingest.files.reading import LoadTarget, TableReader
 from tiering.ingest.files.sheet import abbreviate, map_file_errors
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
-from tiering.ingest.files.validate import ValidationSummary, validate
+from tiering.ingest.files.validate import ValidationSummary, require_no_rows, validate
 from tiering.lifecycle import log_past_retention
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, TimeFormat
+from tiering.model.text import plural
 from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -143,7 +145,7 @@ def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
 def is_vendor_news(path: Path) -> bool:
     """Return whether a JSON file has a vendor's news, rather than an export of a collection."""
     with map_file_errors(path), open_decompressed(path) as stream:
-        return has_vendor_keys(bytes(stream.read(SNIFFED_BYTES)).decode("utf-8", "replace"))
+        return not has_export_keys(bytes(stream.read(SNIFFED_BYTES)).decode("utf-8", "replace"))
 
 
 def validate_file(
@@ -162,24 +164,51 @@ def validate_file(
     Raises:
         NotFound: the file does not exist.
         SchemaMismatch: columns are missing or unknown, or values are invalid. The error gives their lines.
+            Also if the file has rows, but none that would be loaded.
     """
     stamp = _file_stamp(path)
     tables = []
-    sheets = open_sheets(path, encoding, options.sheets, options.skipped_rows)
+    sheets = open_sheets(path, encoding, options.sheets, options.skipped_rows, options.text_format)
     for sheet in sheets:
         try:
             reader = infer_reader(sheet, target, options, notation)
             summary = validate(reader, progress)
         except (errors.SchemaMismatch, errors.BadArgument) as exc:
+            if sheet.lists:
+                choices = " or ".join(f"--sheet {shlex.quote(name)}" for name in sheet.lists[:FILES_SHOWN])
+                hint = f"The file was read as one row. If a list in it has the rows, use {choices}. {exc.hint}"
+                raise type(exc)(exc.operation, exc.subject, exc.cause, hint) from None
             if len(sheets) == 1:
                 raise
             subject = exc.subject if exc.subject == sheet.name else f"{exc.subject} in {sheet.name}"
             choices = " or ".join(f"--sheet {shlex.quote(other.member)}" for other in sheets[:FILES_SHOWN])
             hint = f"{exc.hint} To load one table at a time, use {choices}."
             raise type(exc)(exc.operation, subject, exc.cause, hint).with_summary(exc.summary) from None
+        if options.skipped_rows:
+            summary.remarks.append(f"--skip-rows left out the first {plural(options.skipped_rows, 'line')}")
         tables.append(ValidatedTable(replace(reader, sheet=replace(reader.sheet, head=())), summary, stamp))
     _require_unchanged_file(path, stamp)
+    if not any(table.summary.rows for table in tables):
+        for table in tables:
+            require_no_rows(table.reader)
     return tables
+
+
+def name_timeframes(stores: Stores, tables: Sequence[ValidatedTable]) -> list[ValidatedTable]:
+    """Return the tables with a name such as `1h` for each timeframe that is a number of minutes. See minute_bars.py."""
+    named_tables = []
+    for table in tables:
+        hours = _hourly_counts(table.summary)
+        names = find_minute_names(stores, table.reader, min(hours), max(hours) + timedelta(hours=1)) if hours else {}
+        if not names:
+            named_tables.append(table)
+            continue
+        finding = ", ".join(f"{number} read as {name}" for number, name in names.items())
+        notation = replace(table.reader.notation, timeframes=tuple(names.items()))
+        reader = replace(table.reader, notation=notation, inferred=table.reader.inferred | {"timeframe": finding})
+        summary = replace(validate(reader, ignore_progress), remarks=table.summary.remarks)
+        named_tables.append(ValidatedTable(reader, summary, table.stamp))
+    return named_tables
 
 
 def validate_files(
@@ -296,6 +325,7 @@ def load_user_file(
     notation = Notation(zone=require_zone(zone) if zone else None)
     datasets = select_datasets(stores.policies, dataset)
     tables = validate_file(path, describe_target(stores, dataset), ColumnOptions(constants, columns), notation)
+    tables = name_timeframes(stores, tables)
     loaded = load(stores, tables, on_conflict)
     log_past_retention(stores, datasets, now)
     return _with_range(loaded, tables)

@@ -7,7 +7,7 @@ load is completed by repeating it.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 from uuid import UUID
@@ -15,6 +15,8 @@ from uuid import UUID
 from tiering import errors
 from tiering.ingest import documents
 from tiering.ingest.documents import NOT_SAME, DocumentMatch
+from tiering.ingest.files.plan import news
+from tiering.ingest.files.plan.columns import RAW
 from tiering.ingest.files.plan.documents import build_document, parse_instant, parse_value
 from tiering.ingest.files.plan.names import ParseError, normalise_name
 from tiering.ingest.files.plan.values import ParseProblems
@@ -29,13 +31,16 @@ from tiering.stores.opening import Stores
 
 DOCUMENT_BYTES_MAX = 16 << 20
 ROUNDING = timedelta(seconds=1)
+_REPEATED_ID_REMEDY = (
+    "Correct these lines. If the column does not identify a document, keep it in another field with --map _id=file_id"
+)
 
 
 def _check_documents(dataset: Dataset, readers: Sequence[TableReader]) -> documents.DocumentSpan | None:
     """Return the time span of the rows, if there are any. Raises SchemaMismatch for rows that cannot be stored."""
     first = None
     last = None
-    for instant, _ in _read_documents(dataset, readers):
+    for instant, _ in _read_documents(dataset, readers, {}):
         first = min(first or instant, instant)
         last = max(last or instant, instant)
     return (first - ROUNDING, last + ROUNDING) if first and last else None
@@ -53,13 +58,16 @@ def load_documents(
         return {}
     has_ids = any(reader.matched.input_for("_id") for reader in readers)  # their documents can be of any time
     existing = documents.read_digests(stores, dataset, None if has_ids else span)
-    matches = documents.compare_documents(
-        dataset, (document for _, document in _read_documents(dataset, readers)), existing
-    )
+
+    def read_rows() -> Iterator[tuple[datetime, dict[str, Any]]]:
+        return _read_documents(dataset, readers, {} if on_conflict == "replace" else existing)
+
+    matches = documents.compare_documents(dataset, (document for _, document in read_rows()), existing)
     if (different := matches[DocumentMatch.DIFFERENT]) and on_conflict == "refuse":
         cause = f"conflicts with {plural(different, 'document')} of the same _id"
         hint = (
-            "Use --on-conflict skip, or replace, which also drops the fields that the file lacks; nothing was loaded."
+            "Use --on-conflict skip to keep the stored documents, or --on-conflict replace to overwrite them, "
+            "which also drops the fields that the file lacks; nothing was loaded."
         )
         raise errors.SchemaMismatch("load", f"{readers[0].sheet.path.name} into {dataset.name}", cause, hint)
     wanted = NOT_SAME if on_conflict == "replace" else frozenset((DocumentMatch.MISSING,))
@@ -67,20 +75,22 @@ def load_documents(
     units = stores.ledger.units(dataset.name, fingerprints=False)
     moved = merge_ranges((record.unit.begin, record.unit.end) for record in units)
     if overlaps_any(*span, moved):
-        rows = _read_documents(dataset, readers)
-        late = (document for at, document in rows if overlaps_any(at, at + timedelta.resolution, moved))
+        late = (document for at, document in read_rows() if overlaps_any(at, at + timedelta.resolution, moved))
         late_matches = documents.compare_documents(dataset, late, existing)
         counts["late"] = sum(late_matches[match] for match in wanted)
     if before_writing:
         before_writing()
-        documents.write_documents(
-            stores, dataset, (row for _, row in _read_documents(dataset, readers)), existing, wanted
-        )
+        documents.write_documents(stores, dataset, (row for _, row in read_rows()), existing, wanted)
     return counts
 
 
-def _read_documents(dataset: Dataset, readers: Sequence[TableReader]) -> Iterator[tuple[datetime, dict[str, Any]]]:
-    """Yield each distinct document with its time. At the end of a table, raise SchemaMismatch for its bad rows."""
+def _read_documents(
+    dataset: Dataset, readers: Sequence[TableReader], kept: Mapping[str, bytes]
+) -> Iterator[tuple[datetime, dict[str, Any]]]:
+    """Yield each distinct document with its time. At the end of a table, raise SchemaMismatch for its bad rows.
+
+    `kept` has the digests of the stored documents that are not to be replaced.
+    """
     digests: dict[object, bytes] = {}
     for reader in readers:
         problems = ParseProblems()
@@ -93,11 +103,27 @@ def _read_documents(dataset: Dataset, readers: Sequence[TableReader]) -> Iterato
                 continue
             if document["_id"] not in digests:
                 digests[document["_id"]] = digest
-                yield parse_instant(row[dataset.time_column]), document
+                yield parse_instant(row[dataset.time_column]), _with_related_symbol(dataset, reader, document, kept)
             elif digests[document["_id"]] != digest:
-                problems.add(row[LINE], "same _id as an earlier line, with other values", "Use --ignore _id")
+                problems.add(row[LINE], "same _id as an earlier line, with other values", _REPEATED_ID_REMEDY)
         if problems.count:
             raise bad_rows_error(reader.sheet.name, problems.shown, problems.count, problems.remedy)
+
+
+def _with_related_symbol(
+    dataset: Dataset, reader: TableReader, document: dict[str, Any], kept: Mapping[str, bytes]
+) -> dict[str, Any]:
+    """Add the symbol of an article from Finnhub.
+
+    Releases up to 0.7 stored such articles without it. So that their files can be loaded again, the symbol is no part
+    of the hash in `_id`, and an article that is stored without it counts as unchanged.
+    """
+    if dataset.time_column != news.TIME or not news.has_related_symbols(reader.matched):
+        return document
+    symbol = news.related_symbol(document.get(RAW, {}))
+    if symbol is None or (kept and documents.compare_documents(dataset, [document], kept)[DocumentMatch.SAME]):
+        return document
+    return document | {trading_names.SYMBOL_COLUMN: symbol}
 
 
 def _to_document(dataset: Dataset, reader: TableReader, row: dict[str, Any]) -> dict[str, Any]:
@@ -119,5 +145,6 @@ def _to_document(dataset: Dataset, reader: TableReader, row: dict[str, Any]) -> 
 def _digest(document: dict[str, Any]) -> bytes:
     content = encode_document(document)
     if len(content) > DOCUMENT_BYTES_MAX:
-        raise ParseError("it is larger than MongoDB's limit of 16 MiB", "Leave out a column with --ignore NAME")
+        remedy = "Shorten these rows, or use --ignore NAME, which leaves that column out of every document"
+        raise ParseError("it is larger than MongoDB's limit of 16 MiB", remedy)
     return hashlib.blake2b(content, digest_size=16).digest()

@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from pyarrow import feather, parquet
 
 from tiering import errors
+from tiering.ingest.files.plan.encodings import suggest_encodings
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.values import are_ticks
 from tiering.ingest.files.sheet import BATCH_BYTES, BATCH_ROWS, Batch, Sheet, map_file_errors
@@ -184,7 +185,7 @@ def _bytes_to_text(array: Any, pg_type: str, encoding: str) -> Any:
         texts = [item.decode(encoding or "utf-8") for item in encoded.dictionary.to_pylist()]
     except UnicodeDecodeError as exc:
         cause = f"it has bytes that are not {(encoding or 'utf-8').upper()} text: {exc.object[:20]!r}"
-        raise ParseError(cause, "Specify the encoding, such as --encoding gb18030") from None
+        raise ParseError(cause, suggest_encodings(exc.object)) from None
     if pa.types.is_fixed_size_binary(array.type):
         texts = [text.rstrip("\0") for text in texts]
     return pa.array(texts, pa.string()).take(encoded.indices)

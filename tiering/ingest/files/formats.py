@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 import zipfile
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from glob import glob
 from pathlib import Path
 from typing import Any
@@ -75,38 +75,51 @@ def codec_named(name: str) -> str:
         raise errors.BadArgument("read --encoding", repr(name), "unknown encoding", hint) from None
 
 
-def open_sheets(path: Path, encoding: str = "", names: Sequence[str] = (), skipped_rows: int = 0) -> list[Sheet]:
+@dataclass(frozen=True, slots=True)
+class _OpenOptions:
+    """The arguments of `open_sheets`."""
+
+    encoding: str
+    names: Sequence[str]
+    skipped_rows: int
+    text_format: str
+
+
+def open_sheets(
+    path: Path, encoding: str = "", names: Sequence[str] = (), skipped_rows: int = 0, text_format: str = ""
+) -> list[Sheet]:
     """List the tables in a file, or those with these `names`. The first `skipped_rows` of each count as blank.
 
-    The encoding of text is detected unless `encoding` is given.
+    The encoding of text is detected unless `encoding` is given. `text_format` is "csv" or "json"; if it is
+    empty, text that begins with a bracket or a brace is JSON.
 
     Raises:
         NotFound: the file does not exist.
         SchemaMismatch: the format is unknown, or the file is truncated.
         BadArgument: the file has no such table, or no rows to skip.
     """
-    sheets = _open_by_format(path, encoding, names, skipped_rows)
+    sheets = _open_by_format(path, _OpenOptions(encoding, names, skipped_rows, text_format))
     members = select_members(path, [sheet.member for sheet in sheets], names)
     if skipped_rows and not all(sheet.is_grid for sheet in sheets):
         raise errors.BadArgument("load", path.name, "this format has no rows above its header", "Omit --skip-rows.")
     return [sheet for sheet in sheets if not names or sheet.member in members]
 
 
-def _open_by_format(path: Path, encoding: str, names: Sequence[str], skipped_rows: int) -> list[Sheet]:
+def _open_by_format(path: Path, options: _OpenOptions) -> list[Sheet]:
     with map_file_errors(path):
         with path.open("rb") as file:
             start = file.read(8)
         if path.suffix.lower() in PARTIAL_SUFFIXES:
             raise errors.SchemaMismatch("load", path.name, "it is still being downloaded", "Wait until it is complete.")
-        if start.startswith(b"PAR1") or path.suffix.lower() in (".parquet", ".pq"):
-            return [parquet_sheet(path, encoding)]
+        if start.startswith(b"PAR1") or (path.suffix.lower() in (".parquet", ".pq") and not options.text_format):
+            return [parquet_sheet(path, options.encoding)]
         if start.startswith((ARROW_FILE, ARROW_STREAM, FEATHER_1)):
-            return [arrow_sheet(path, start, encoding)]
+            return [arrow_sheet(path, start, options.encoding)]
         if start.startswith(b"PK\x03\x04"):
-            return _open_zip_sheets(path, encoding, names, skipped_rows)
+            return _open_zip_sheets(path, options)
         if start.startswith(b"\xd0\xcf\x11\xe0"):
-            return workbook_sheets(path, names, skipped_rows)
-        return _open_text_sheets(path, path.name, lambda: open_decompressed(path), encoding, skipped_rows)
+            return workbook_sheets(path, options.names, options.skipped_rows)
+        return _open_text_sheets(path, path.name, lambda: open_decompressed(path), options)
 
 
 def open_decompressed(path: Path) -> Any:
@@ -147,12 +160,12 @@ def _refuse_decompression_bomb(name: str, compressed_bytes: int, decompressed_by
         raise errors.SchemaMismatch("load", name, cause, "If that is right, decompress it first.")
 
 
-def _open_zip_sheets(path: Path, encoding: str, names: Sequence[str], skipped_rows: int) -> list[Sheet]:
+def _open_zip_sheets(path: Path, options: _OpenOptions) -> list[Sheet]:
     with zipfile.ZipFile(path) as archive:
         parts = [part for part in archive.infolist() if not part.is_dir() and not part.filename.startswith("__MACOSX")]
     members = [part.filename for part in parts]
     if any(name in _WORKBOOKS for name in members):
-        return workbook_sheets(path, names, skipped_rows)
+        return workbook_sheets(path, options.names, options.skipped_rows)
     if not members:
         raise errors.SchemaMismatch("load", path.name, "the file is empty", HINT)
 
@@ -164,18 +177,16 @@ def _open_zip_sheets(path: Path, encoding: str, names: Sequence[str], skipped_ro
 
     return [
         replace(sheet, member=member)
-        for member in select_members(path, members, names)
-        for sheet in _open_text_sheets(path, f"{path.name}: {member}", opener(member), encoding, skipped_rows)
+        for member in select_members(path, members, options.names)
+        for sheet in _open_text_sheets(path, f"{path.name}: {member}", opener(member), replace(options, names=()))
     ]
 
 
-def _open_text_sheets(
-    path: Path, name: str, open_stream: Callable[[], Any], encoding: str, skipped_rows: int
-) -> list[Sheet]:
+def _open_text_sheets(path: Path, name: str, open_stream: Callable[[], Any], options: _OpenOptions) -> list[Sheet]:
     with open_stream() as stream:
         start = bytes(stream.read(HEAD_BYTES))
-    coding = encoding or encoding_of(start, name)
+    coding = options.encoding or encoding_of(start, name)
     text = start.decode(coding, "ignore").lstrip("\ufeff \t\r\n")
-    if text.startswith(("{", "[")):
-        return json_sheets(path, name, open_stream, text, coding, skipped_rows)
-    return [text_sheet(path, name, open_stream, start, coding, skipped_rows)]
+    if options.text_format == "json" or (text.startswith(("{", "[")) and not options.text_format):
+        return json_sheets(path, name, open_stream, text, coding, options.skipped_rows, options.names)
+    return [text_sheet(path, name, open_stream, start, coding, options.skipped_rows)]

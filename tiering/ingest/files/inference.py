@@ -145,6 +145,8 @@ def _infer_bar_seconds(reader: TableReader, sample: Batch) -> tuple[tuple[str, i
             _record_finding(
                 reader, field.column, f"timeframe {name} read as daily or longer, because no bar has a time of day"
             )
+        elif name.isdigit():
+            reader.inferred["timeframe"] = "a number without a unit is stored as written, unlike a name such as 5m"
     return tuple(lengths)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.ingest.files.plan.dated_json import DatedRows, find_dated_tables
+from tiering.ingest.files.plan.listed_json import find_listed_tables, find_lists
 from tiering.ingest.files.sheet import (
     HINT,
     TRUNCATED_HINT,
@@ -80,7 +81,10 @@ class JsonText:
                     continue
                 if len(self._text) - self._at >= VALUE_BYTES_MAX and not self._is_last:
                     raise self.line_error("a value is invalid or larger than 64 MB", "Write one row per line.") from exc
-                hint = "Expected one object per line, or an array of objects. Check that the file is complete."
+                hint = (
+                    "Expected one object per line, or an array of objects. Check that the file is complete. "
+                    "If it is delimited text, use --format csv."
+                )
                 raise self.line_error(f"invalid JSON: {exc.msg}", hint) from exc
             self.line += self._text.count("\n", self._at, end)
             self._at = end
@@ -127,12 +131,18 @@ _make_decoder = partial(json.JSONDecoder, parse_float=_JsonNumber, parse_int=_Js
 
 
 def json_sheets(
-    path: Path, name: str, open_stream: Callable[[], Any], start: str, coding: str, skipped_rows: int
+    path: Path,
+    name: str,
+    open_stream: Callable[[], Any],
+    start: str,
+    coding: str,
+    skipped_rows: int,
+    members: Collection[str],
 ) -> list[Sheet]:
     """Open JSON Lines, an array or an object of dates, given its first characters. Raises SchemaMismatch if invalid.
 
     The rows are either objects, whose keys name the columns, or lists of values. If rows share a line, their numbers
-    in the array serve as line numbers.
+    in the array serve as line numbers. `members` can name lists of rows inside a single object.
     """
     is_line_of_values = re.match(r"\[\s*[^\s\[\]{]", start) is not None
     is_grid = is_line_of_values or re.match(r"\[\s*\[", start) is not None
@@ -149,10 +159,15 @@ def json_sheets(
 
     def read_tables() -> dict[str, DatedRows]:
         [(_, document)] = rows(object_pairs_hook=partial(_unique_members, name))
-        return find_dated_tables(document)
+        return find_tables(document)
 
-    if start.startswith("{") and [bool(find_dated_tables(row)) for _, row in islice(rows(), 2)] == [True]:
+    def find_tables(document: Mapping[str, Any]) -> dict[str, DatedRows]:
+        return find_dated_tables(document) or find_listed_tables(document, members)
+
+    first_objects = [row for _, row in islice(rows(), 2)] if start.startswith("{") else []
+    if len(first_objects) == 1 and find_tables(first_objects[0]):
         return _dated_sheets(path, name, read_tables)
+    lists = tuple(find_lists(first_objects[0])) if len(first_objects) == 1 else ()
     keys: dict[str, None] = {}
     last_line = 0
     has_own_lines = True
@@ -173,7 +188,7 @@ def json_sheets(
         return batches_of(cells(skipped, width), width)
 
     if not is_grid:
-        return [Sheet(name, path, "JSON", "", (tuple(keys),), batches, is_grid=False)]
+        return [Sheet(name, path, "JSON", "", (tuple(keys),), batches, is_grid=False, lists=lists)]
     texts = ((line, [*map(_json_text, row)]) for line, row in islice(rows(), skipped_rows, None))
     head = take_head(texts)
     return [Sheet(name, path, "JSON", "", ((),) * skipped_rows + head, batches)]
@@ -188,7 +203,7 @@ def _unique_members(name: str, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _dated_sheets(path: Path, name: str, read_tables: Callable[[], dict[str, DatedRows]]) -> list[Sheet]:
-    """List the tables of an object of dates. Their rows are not kept, because many files may be open."""
+    """List the tables inside one object. Their rows are not kept, because many files may be open."""
 
     def batches(member: str, keys: tuple[str, ...], _skipped: int, width: int) -> Iterator[Batch]:
         def cells_of(row: Mapping[str, Any]) -> list[str | None]:

@@ -138,6 +138,12 @@ def _record_columns(reader: TableReader, options: ColumnOptions) -> None:
         reader.inferred["ts"] = "the period's last day, because the file has no date of publication"
     if mapping.further:
         reader.inferred[RAW] = f"{plural(len(mapping.further), 'further column')}, as written"
+    if _holds_news(reader.target) and options.found and not mapping.input_for("symbol"):
+        reader.inferred["symbol"] = (
+            f"read from {news.RELATED}, where that names exactly one symbol"
+            if news.has_related_symbols(mapping)
+            else "no column was found, so it stays empty (use --map NAME=symbol or --set symbol=VALUE)"
+        )
     if mapping.indicators:
         reader.inferred["indicator"] = ", ".join(item.column for item in mapping.indicators)
         reader.inferred["value"] = "a row for each cell that has a number"

@@ -159,6 +159,8 @@ class TableReader:
             for field in self.matched.inputs
             if is_bars and field.column in ("market", "timeframe", "source")
         }
+        for number, name in self.notation.timeframes:
+            arrays["timeframe"] = pc.if_else(pc.equal(arrays["timeframe"], number), name, arrays["timeframe"])
         empty = pa.nulls(len(lines), pa.string())
         groups = list(times.group_bars(arrays.get("market", empty), arrays.get("timeframe", empty), self.notation))
         symbol = self.matched.input_for("symbol")
@@ -209,9 +211,10 @@ class TableReader:
     ) -> Any:
         notation = self.notation if field.positions else replace(self.notation, decimal=".")
         is_abbreviated = self.matched.source is not None and self.matched.source.abbreviates
-        return values.read_numbers(
-            texts, lines, field.column, field.pg_type, notation, factor, problems, is_abbreviated=is_abbreviated
-        )
+        has_one_multiplier = field.positions and field not in self.matched.indicators and not self.row_units
+        file_column = self.layout.header[field.positions[0]] if has_one_multiplier else ""
+        read = partial(values.read_numbers, is_abbreviated=is_abbreviated, file_column=file_column)
+        return read(texts, lines, field.column, field.pg_type, notation, factor, problems)
 
     def _read_times(
         self, field: ColumnInput, problems: values.ParseProblems, bars: times.BarGroup, texts: Any, lines: Any

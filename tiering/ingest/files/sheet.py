@@ -55,6 +55,7 @@ class Sheet:
         member: its name in a workbook, archive or JSON object, for `--sheet`.
         symbol, zone: what the file's metadata says, if anything.
         remarks: how reshaping.py has changed the table.
+        lists: for a single JSON object, its lists of objects, which `--sheet` can select instead.
     """
 
     name: str
@@ -71,6 +72,7 @@ class Sheet:
     symbol: str = ""
     zone: str = ""
     remarks: tuple[str, ...] = ()
+    lists: tuple[str, ...] = ()
 
 
 def select_members(path: Path, members: Sequence[str], names: Sequence[str]) -> list[str]:

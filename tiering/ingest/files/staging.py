@@ -278,7 +278,11 @@ def _count_changes(connection: Connection, subject: str, on_conflict: str, is_la
         select = """SELECT line, 'conflicts with a row ' || CASE place WHEN 'hot' THEN 'in the hot tier'
                         WHEN 'stored' THEN 'that has left the hot tier'
                         ELSE 'of an earlier file or sheet' END AS problem FROM pg_temp.met WHERE differs"""
-        _refuse_problem_lines(connection, subject, sql.SQL(select), "Use --on-conflict skip or replace")
+        remedy = (
+            "Use --on-conflict skip to keep the stored rows and leave these lines out, "
+            "or --on-conflict replace to overwrite the stored values"
+        )
+        _refuse_problem_lines(connection, subject, sql.SQL(select), remedy)
     is_replacing = on_conflict == "replace"
     counts = sql.SQL(
         """SELECT count(*) FILTER (WHERE m.line IS NULL), count(*) FILTER (WHERE m.differs),

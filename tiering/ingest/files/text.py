@@ -21,6 +21,7 @@ import pyarrow.compute as pc
 from pyarrow import csv as arrow_csv
 
 from tiering import errors
+from tiering.ingest.files.plan.encodings import MIXED_REMEDY, find_invalid_line, suggest_encodings
 from tiering.ingest.files.plan.layout import SEPARATORS, choose_separator, is_comment
 from tiering.ingest.files.plan.sources import CHINESE_WORDS
 from tiering.ingest.files.sheet import HEAD_ROWS, HINT, TRUNCATED_HINT, Batch, Sheet, bad_rows_error, map_file_errors
@@ -133,7 +134,9 @@ def encoding_of(start: bytes, name: str) -> str:
     # Korean, Russian and Greek encodings also decode as GB18030, so require a known Chinese word.
     if _is_decodable(start, "gb18030") and any(word in start.decode("gb18030", "ignore") for word in CHINESE_WORDS):
         return "gb18030"
-    hint = "Save the file as UTF-8, or specify the encoding, such as --encoding gb18030, big5 or cp1252."
+    if line := find_invalid_line(start):
+        raise bad_rows_error(name, [(line, "the text is not UTF-8")], 1, MIXED_REMEDY)
+    hint = f"{suggest_encodings(start)}."
     raise errors.SchemaMismatch("load", name, "the encoding is neither UTF-8 nor recognisably GB18030", hint)
 
 
@@ -154,6 +157,7 @@ def _read_batches(stream: Any, name: str, separator: str, skipped: int, width: i
     line = 1
     leftover = b""
     is_first = True
+    has_utf8 = False
     while (chunk := stream.read(BLOCK_BYTES)) or leftover:
         data = (leftover + chunk).removeprefix(codecs.BOM_UTF8 if is_first else b"")
         if len(data) > LINE_BYTES_MAX and not _LINE_END.search(data, 0, LINE_BYTES_MAX + 1):
@@ -169,6 +173,8 @@ def _read_batches(stream: Any, name: str, separator: str, skipped: int, width: i
         block = data[begin:end]
         leftover = data[end:]
         if block:
+            _require_utf8(block, name, line, has_utf8)
+            has_utf8 = has_utf8 or not block.isascii()
             lines, batch, line = _parse_block(block, name, separator, line, width)
             yield from [(lines, batch)] if batch else []
 
@@ -195,7 +201,6 @@ def _end_of_records(data: bytes) -> int:
 
 def _parse_block(block: bytes, name: str, separator: str, line: int, width: int) -> tuple[Any, Any, int]:
     """Parse whole records that begin at `line`. Return their lines, their batch if any, and the next line."""
-    _require_utf8(block, name, line)
     if separator == " ":
         block = "".join(map(_collapse_spaces, StringIO(block.decode(), newline=""))).encode()
     malformed: dict[int, tuple[str, int]] = {}
@@ -234,15 +239,15 @@ def _parse_block(block: bytes, name: str, separator: str, line: int, width: int)
     return pa.array(lines[records]), next(iter(table.to_batches()), None), line + int(spans.sum())
 
 
-def _require_utf8(block: bytes, name: str, line: int) -> None:
+def _require_utf8(block: bytes, name: str, line: int, has_utf8: bool) -> None:
+    """Refuse a block that is not UTF-8. `has_utf8` says that earlier blocks had special characters in UTF-8."""
     try:
         if not block.isascii():
             block.decode()
     except UnicodeDecodeError as exc:
         problems = [(line + len(_LINE_END.findall(block, 0, exc.start)), "the text is not UTF-8")]
-        raise bad_rows_error(
-            name, problems, 1, "Correct the line, or specify the encoding, such as --encoding cp1252"
-        ) from None
+        remedy = MIXED_REMEDY if has_utf8 or find_invalid_line(block) else suggest_encodings(block)
+        raise bad_rows_error(name, problems, 1, remedy) from None
 
 
 def _refuse_malformed(malformed: dict[int, tuple[str, int]], name: str, separator: str, width: int) -> None:

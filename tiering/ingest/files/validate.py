@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from tiering import errors
 from tiering.ingest.files.plan import values
 from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import LINES_MAX, bad_rows_error
@@ -68,6 +69,24 @@ def validate(reader: TableReader, progress: Any) -> ValidationSummary:
     if hours is not None:
         summary.hours = np.array(list(hours.items()), np.int32).reshape(-1, 2)
     return summary
+
+
+def require_no_rows(reader: TableReader) -> None:
+    """Raise SchemaMismatch if a table that yields nothing to load has rows, and not only a header and comments."""
+    header = reader.layout.header
+    cells_min = 2 if reader.sheet.is_grid else 1  # a single cell is a comment
+    for lines, batch in reader.sheet.batches(reader.layout.skipped, len(header)):
+        cell_counts = sum(column.is_valid().cast(pa.int32()).to_numpy() for column in batch.columns)
+        if not (row_lines := lines.to_numpy()[cell_counts >= cells_min]).size:
+            continue
+        inputs = reader.matched.indicators or reader.matched.inputs
+        names = ", ".join(item.origin for item in inputs if item.positions)
+        cause = f"it has rows from line {row_lines[0]} on, but none has values in the columns that are read ({names})"
+        hint = (
+            f"Its columns are {', '.join(filter(None, header))}. Choose those with the values, as in "
+            "--map NAME=COLUMN, or correct the file; nothing was loaded."
+        )
+        raise errors.SchemaMismatch("load", reader.sheet.name, cause, hint)
 
 
 def _shorten_values(row: dict[str, Any]) -> dict[str, Any]:

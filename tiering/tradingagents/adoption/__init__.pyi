@@ -8,6 +8,7 @@ from .erasure_limits import list_erasure_limits as list_erasure_limits
 from .exports import install_exported_datasets as install_exported_datasets
 from .exports import load_export as load_export
 from .exports import read_documents as read_documents
+from .exports import require_usable_documents as require_usable_documents
 from .plan.databases import CHOICE_HINT as CHOICE_HINT
 from .reading import ConversionCounts as ConversionCounts
 from .reading import estimate_copy as estimate_copy

@@ -7,7 +7,8 @@ All files are parsed before anything is written.
 from __future__ import annotations
 
 import json
-from collections.abc import Container, Iterator, Mapping
+from collections import Counter
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -23,7 +24,7 @@ from tiering.tradingagents.adoption.api import install_targets
 from tiering.tradingagents.adoption.detect import MANY
 from tiering.tradingagents.adoption.plan.routes import DATASET_OF
 from tiering.tradingagents.adoption.plan.values import parse_export_times
-from tiering.tradingagents.adoption.reading import Progress, open_reader
+from tiering.tradingagents.adoption.reading import ConversionCounts, Progress, open_reader
 from tiering.tradingagents.adoption.state import user_ids
 from tiering.tradingagents.adoption.stores.exported import ExportedCollections, decode_extended_json
 from tiering.tradingagents.adoption.sync import READ_ONLY, Result, sync
@@ -45,20 +46,24 @@ def read_documents(
     ):
         for path, collection in files.items():
             with map_file_errors(path), open_decompressed(path) as stream:
-                _read_export(
-                    JsonText(stream, path.name, "utf-8", json.JSONDecoder()), collection, names, exported, progress
-                )
+                text = JsonText(stream, path.name, "utf-8", json.JSONDecoder())
+                exported.by_file[path] = _read_export(text, collection, names, exported, progress)
         if not exported.collections():
             suffix = f", only {', '.join(exported.left_out)}" if exported.left_out else ""
             cause = f"found no documents for {dataset or 'any dataset'}{suffix}"
-            hint = "`tiering adopt survey` shows the target dataset of each collection."
+            hint = (
+                "`tiering adopt survey` shows the target dataset of each collection. "
+                "If the file is not an export of TradingAgents-CN, use --format json."
+            )
             raise errors.SchemaMismatch("load", ", ".join(path.name for path in files), cause, hint)
         yield exported
 
 
 def _read_export(
     text: JsonText, collection: str, names: Container[str], exported: ExportedCollections, progress: Progress
-) -> None:
+) -> set[str]:
+    """Add a file's documents to `exported`, and return the collections that have received some."""
+    added_names = set()
     documents = ((collection, line, value) for line, value in text.read_items()) if collection != MANY else None
     for name, line, document in documents or _read_collections(text):
         progress(1, name)
@@ -72,6 +77,8 @@ def _read_export(
         except ValueError as exc:
             text.line = line
             raise text.line_error(f"invalid {name} document: {exc}") from exc
+        added_names.add(name)
+    return added_names
 
 
 def _read_collections(text: JsonText) -> Iterator[tuple[str, int, Any]]:
@@ -94,6 +101,24 @@ def _read_collections(text: JsonText) -> Iterator[tuple[str, int, Any]]:
         raise text.line_error("expected a collection name" if char else "the file is truncated")
 
 
+def require_usable_documents(exported: ExportedCollections, counts: Sequence[ConversionCounts]) -> None:
+    """Raise SchemaMismatch for a file of which every document was set aside."""
+    unusable = {count.collection: count for count in counts if 0 < count.documents <= count.set_aside.total()}
+    for path, names in exported.by_file.items():
+        if not names or not names <= unusable.keys():
+            continue
+        reasons = Counter[str]()
+        for name in names:
+            reasons.update(unusable[name].set_aside)
+        details = ", ".join(f"{reason} ({number:,})" for reason, number in reasons.items())
+        cause = f"it was read as an export of TradingAgents-CN, and none of its documents is usable: {details}"
+        hint = (
+            "Nothing was loaded from this file. If it is not such an export, use --format json, "
+            "which reads each object as a row. Then --map NAME=COLUMN can name its columns."
+        )
+        raise errors.SchemaMismatch("load", path.name, cause, hint)
+
+
 def install_exported_datasets(stores: Stores, exported: ExportedCollections) -> None:
     """Install the datasets that the exported collections go to."""
     targets = {DATASET_OF[info.name] for info in exported.collections()}
@@ -113,7 +138,10 @@ def load_export(stores: Stores, exported: ExportedCollections, on_conflict: str,
             results, _ = sync(stores, reader, progress, READ_ONLY)
             if conflicts := {result.dataset: result.different for result in results if result.different}:
                 counts = ", ".join(f"{plural(count, 'row')} in {name}" for name, count in conflicts.items())
-                hint = "Use --on-conflict skip or replace; nothing was loaded."
+                hint = (
+                    "Use --on-conflict skip to keep the stored rows, or --on-conflict replace to overwrite them; "
+                    "nothing was loaded."
+                )
                 raise errors.PermanentError("load", "documents", f"conflicts with {counts}", hint)
         wanted = NOT_SAME if on_conflict == "replace" else frozenset((DocumentMatch.MISSING,))
         return sync(stores, reader, progress, wanted)

@@ -62,6 +62,7 @@ class ColumnOptions:
         skipped_rows: the lines to pass over before looking for the header (`--skip-rows`).
         checks_amounts: refuse bars whose amount and volume do not fit their prices.
         year_end: the month and day on which a fiscal year ends (`--year-end`).
+        text_format: "csv" or "json" (`--format`); if empty, the first character of a text file decides.
         found: table column → the file columns that have a vendor's name for it.
     """
 
@@ -76,6 +77,7 @@ class ColumnOptions:
     checks_amounts: bool = True
     year_end: str = ""
     found: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    text_format: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -489,8 +491,11 @@ def _refuse_column_problems(
     subject: str, dataset: str, table: TableColumns, problems: Mapping[str, Sequence[str]], skipped: Sequence[str]
 ) -> None:
     remedies = {
-        "unknown": "Use --map NAME=COLUMN or --ignore NAME ('*' for all), or --skip-rows N if the header is lower",
-        "duplicate": "Drop one with --ignore NAME",
+        "unknown": (
+            "Use --map NAME=COLUMN to load such a column, or --ignore NAME ('*' for all) to leave its values out. "
+            "If the header is further down, --skip-rows N leaves out the N lines above it"
+        ),
+        "duplicate": "Use --ignore NAME to leave out the values of the file's first column of that name",
         "missing": "Use --map NAME=COLUMN"
         + (f" for one of {', '.join(skipped[:20])}" if skipped else "")
         + ", or add the column to the file. A time or an ID differs by row; only the others can be --set COLUMN=VALUE",

@@ -12,7 +12,7 @@ from tiering.ingest.files.plan.columns import normalise_header
 
 @dataclass(frozen=True, slots=True)
 class DatedRows:
-    """Rows with their key in the column `date`, and the symbol and time zone that the metadata gives, if any."""
+    """Rows, with any key in the column `date`, and the symbol and time zone that the metadata gives, if any."""
 
     rows: list[dict[str, Any]]
     symbol: str = ""

@@ -13,7 +13,7 @@ from typing import Any
 
 from tiering.errors import SchemaMismatch
 from tiering.ingest.files.plan.columns import ColumnOptions, TableColumns, normalise_header
-from tiering.ingest.files.plan.names import ParseError
+from tiering.ingest.files.plan.names import ROUND_REMEDY, ParseError
 from tiering.ingest.files.plan.times import ZONED
 from tiering.model import Dataset, Kind, TimeFormat
 
@@ -64,7 +64,8 @@ def refuse_bad_paths(paths: Sequence[str], reserved: str, subject: str) -> None:
         is_parent = any(other.startswith(f"{path}.") for other in paths)
         if is_parent or path == reserved or re.search(r"(^|\.)(\$|\.|$)|\x00|^_id\.", path):
             cause = f"{path!r} has other columns as its subfields" if is_parent else f"a field cannot be named {path!r}"
-            raise SchemaMismatch("load", subject, cause, "Use --map NAME=FIELD or --ignore NAME; nothing was loaded.")
+            hint = "Use --map NAME=FIELD to rename it, or --ignore NAME to leave its values out; nothing was loaded."
+            raise SchemaMismatch("load", subject, cause, hint)
 
 
 def parse_value(text: str, pg_type: str, time_format: TimeFormat, *, is_rounded: bool) -> Any:
@@ -99,7 +100,7 @@ def _parse_time(text: str, time_format: TimeFormat, is_rounded: bool) -> Any:
     tick = timedelta(microseconds=_TICK_MICROS.get(time_format, 1_000))
     ticks = (instant - _EPOCH + tick // 2) // tick
     if _EPOCH + ticks * tick != instant and not is_rounded:
-        raise ParseError("the field stores fewer digits of a second", "Use --round to round them")
+        raise ParseError("the field stores fewer digits of a second", ROUND_REMEDY)
     return ticks if time_format in _TICK_MICROS else _EPOCH + ticks * tick
 
 

@@ -200,7 +200,8 @@ def _infer_header(rows: Sequence[Row], index: int, subject: str) -> tuple[tuple[
             "load",
             subject,
             cause,
-            f"{exc.remedy}, or use --skip-rows N if the header is further down; nothing was loaded.",
+            f"{exc.remedy}. If the header is further down, --skip-rows N leaves out the N lines above it; "
+            "nothing was loaded.",
         ) from None
 
 

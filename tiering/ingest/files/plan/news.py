@@ -1,4 +1,4 @@
-"""Recognise the news of AKShare, Tushare and yfinance by the names of their columns."""
+"""Recognise the news of AKShare, Alpha Vantage, Finnhub, Tushare and yfinance by the names of their columns."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tiering.ingest.files.plan.columns import ColumnOptions, find_named, normalise_header
+from tiering.ingest.files.plan.columns import ColumnMapping, ColumnOptions, find_named, normalise_header
 from tiering.ingest.files.plan.names import find_stock_code
 from tiering.ingest.files.plan.sources import ALIASES
 
 TIME = "publish_time"
+RELATED = "related"
 _NAMES: Mapping[str, tuple[str, ...]] = {
     TIME: (
         *("发布时间", "pubtime", "providerpublishtime", "pubdate", "contentpubdate", "publisheddate", "publishedat"),
-        *("datetime", "timestamp", "时间", "date", "发布日期", "日期"),
+        *("datetime", "timestamp", "时间", "date", "发布日期", "日期", "timepublished", "published"),
     ),
     "symbol": ALIASES["symbol"],
     "title": ("新闻标题", "标题", "contenttitle", "headline"),
@@ -50,12 +51,20 @@ def find_columns(
     return found
 
 
-def has_vendor_keys(json_start: str) -> bool:
-    """Return whether the start of a JSON file has a vendor's key for the time, and none of a MongoDB export."""
-    keys = set(map(normalise_header, re.findall(r'"([^"]{1,40})"\s*:', json_start)))
-    escaped_names = [json.dumps(name).strip('"') for name in _NAMES[TIME]]  # as pandas writes Chinese
-    is_export = re.search(rf'"(_id|{TIME}|export_info|backup_id)"\s*:', json_start)
-    return not is_export and not keys.isdisjoint((*_NAMES[TIME], *escaped_names))
+def has_export_keys(json_start: str) -> bool:
+    """Return whether the start of a JSON file has a key that news exported from MongoDB always has."""
+    return re.search(rf'"(_id|{TIME}|export_info|backup_id|stock_news)"\s*:', json_start) is not None
+
+
+def has_related_symbols(mapping: ColumnMapping) -> bool:
+    """Return whether the articles name their symbol only in Finnhub's `related`."""
+    return not mapping.input_for("symbol") and any(item.column == RELATED for item in mapping.further)
+
+
+def related_symbol(further_fields: Mapping[str, str]) -> str | None:
+    """Return the symbol in an article's `related`, unless that is empty or lists several."""
+    symbol = further_fields.get(RELATED, "").strip()
+    return symbol if symbol and "," not in symbol else None
 
 
 def unpack_article(text: str) -> list[str | None]:

@@ -41,6 +41,7 @@ _IN_SINGLE_UNITS = (
     "tscode",  # Tushare
     *("secucode", "报告日", "最新公告日期", "经营现金流量净额"),  # AKShare
     *("taxeffectofunusualitems", "ordinarysharesnumber"),  # yfinance
+    "fiscaldateending",  # Alpha Vantage
 )
 """Names that show a library whose figures are in single currency units."""
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering.ingest.files.plan import clocks, dates, timeframes
-from tiering.ingest.files.plan.names import ParseError
+from tiering.ingest.files.plan.names import ROUND_REMEDY, ParseError
 from tiering.ingest.files.plan.values import Notation, ParseProblems, parse_distinct, try_cast
 from tiering.ingest.files.plan.zones import EXCHANGES, LOCAL_BY_DEFAULT, parse_zone
 
@@ -128,7 +128,7 @@ def _to_iso_timestamp(text: str, pg_type: str, bars: BarGroup, notation: Notatio
     if pg_type == ZONED and bars.has_days:
         return _trading_day(parsed, _exchange_zone(bars.market), notation.zone).date().isoformat(), False
     if parsed.fraction and not notation.is_rounded:
-        raise ParseError("would be rounded to microseconds", "Use --round to round them")
+        raise ParseError("would be rounded to microseconds", ROUND_REMEDY)
     local += timedelta(microseconds=parsed.fraction >= "5")
     if pg_type != ZONED or parsed.zone is None:
         return local.isoformat(" "), bool(parsed.fraction)

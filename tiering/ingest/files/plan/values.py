@@ -7,6 +7,7 @@ is parsed once, and failures are collected with their lines. PostgreSQL checks t
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from datetime import tzinfo
@@ -19,7 +20,7 @@ import pyarrow.compute as pc
 
 from tiering.errors import BadArgument
 from tiering.ingest.files.plan import clocks, dates, names, numbers
-from tiering.ingest.files.plan.names import ParseError
+from tiering.ingest.files.plan.names import ROUND_REMEDY, ParseError
 from tiering.ingest.files.plan.sources import PRICES
 
 INTEGERS = ("bigint", "integer", "smallint")
@@ -34,6 +35,11 @@ CENTS_BELOW = 1 << 17
 
 NOISE = "floating-point noise removed"
 ROUNDED = "rounded to the digits that the dataset stores"
+ROUNDED_COARSELY = "rounding changed some values by more than 1%, or made them zero"
+ROUNDING_ERROR_MAX = Decimal("0.01")
+"""`--round` is not suggested for a value that it would change by more than this part."""
+SMALLER_UNIT = 100_000_000
+"""The multiplier suggested for fractions that a column cannot store. Exchanges divide a coin into this many parts."""
 
 
 @dataclass(slots=True)
@@ -62,7 +68,9 @@ class ParseProblems:
     def add(self, line: int, text: str, remedy: str = "") -> None:
         """Record an error."""
         self.count += 1
-        self.remedy = self.remedy or remedy
+        # --round applies to every column, so it is not suggested once any value needs another remedy.
+        if remedy and self.remedy in ("", ROUND_REMEDY):
+            self.remedy = remedy
         self.shown = sorted([*self.shown, (line, text)])[:PROBLEMS_KEPT]
 
 
@@ -79,6 +87,7 @@ class Notation:
         is_unix: numbers are Unix times even if they could be read as calendar digits.
         repeated_hour: one of `PASSES`, for local times that occur twice and that the order of rows does not resolve.
         bar_seconds: timeframes whose spelling does not give the length of a bar, with the length that the times show.
+        timeframes: numbers that stand for a timeframe, with the name that is stored instead.
         has_float32: the closes are widened float32 values, from which the other prices may have been computed.
     """
 
@@ -92,6 +101,7 @@ class Notation:
     repeated_hour: str = ""
     bar_seconds: tuple[tuple[str, int], ...] = ()
     has_float32: bool = False
+    timeframes: tuple[tuple[str, str], ...] = ()
 
 
 def parse_notation(
@@ -183,10 +193,12 @@ def read_numbers(
     problems: ParseProblems,
     *,
     is_abbreviated: bool = False,
+    file_column: str = "",
 ) -> Any:
     """Parse a column of numbers and multiply them by `factor`, in decimal arithmetic.
 
     Unless `is_abbreviated`, a suffix such as K is refused beside a large factor, which probably states the same unit.
+    `file_column` is the name by which `--map` can give the column a multiplier, if there is one.
     """
     scale = scale_of(pg_type)
     arrow_type = pa.int64() if pg_type in INTEGERS else pa.float64()
@@ -218,13 +230,29 @@ def read_numbers(
         number = number if factor == 1 else numbers.multiply_exactly(number, factor)
         if scale is None or numbers.decimal_places(number := numbers.trim_zeros(number, scale)) <= scale:
             return number
+        rounded = numbers.round_to_scale(number, scale)
+        is_coarse = abs(Decimal(rounded) - Decimal(number)) > abs(Decimal(number)) * ROUNDING_ERROR_MAX
         if notation.is_rounded:
-            problems.remark(ROUNDED, column)
-            return numbers.round_to_scale(number, scale)
+            problems.remark(ROUNDED_COARSELY if is_coarse else ROUNDED, column)
+            return rounded
         cause = f"would be rounded to {pg_type}" if scale else "not a whole number"
-        raise ParseError(cause, "Use --round to round them")
+        if scale and not is_coarse:
+            raise ParseError(cause, ROUND_REMEDY)
+        raise ParseError(cause, _suggest_smaller_unit(file_column, column, factor))
 
     return parse_distinct(plain, lines, fit_number, column, pg_type, problems)
+
+
+def _suggest_smaller_unit(file_column: str, column: str, factor: int | Decimal) -> str:
+    """Return the remedy for fractions that rounding would destroy, such as a volume of 0.1."""
+    if not file_column:
+        return f"Correct these values, because {column} cannot store their fractions"
+    multiplier = (Decimal(factor) * SMALLER_UNIT).normalize()
+    option = shlex.quote(f"{file_column}={column}*{multiplier:f}")
+    return (
+        f"To keep the fractions, store {column} in a smaller unit with --map {option}. "
+        f"Queries then return {SMALLER_UNIT:,} for one unit, so load every file of this series with that option"
+    )
 
 
 def _are_canonical(texts: Any, values: Any, pg_type: str, scale: int | None) -> bool:

@@ -22,12 +22,14 @@ class ExportedCollections:
 
     Attributes:
         left_out: the number of documents in each collection that is not loaded.
+        by_file: the collections to which each file has added documents.
     """
 
     databases = (MAIN_DATABASE,)
 
     def __init__(self, directory: Path) -> None:
         self.left_out = Counter[str]()
+        self.by_file: dict[Path, set[str]] = {}
         self._directory = directory
         self._files: dict[str, IO[bytes]] = {}
         self._counts = Counter[str]()

@@ -1,0 +1,34 @@
+"""Find the rows of a JSON object that has lists of them, such as `{"symbol": …, "annualReports": [{…}, …]}`.
+
+Such an object can also be a single row with a column of lists. A list therefore becomes a table only if the user names
+it, or if a vendor is known to use its name for rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from tiering.ingest.files.plan.dated_json import DatedRows
+
+REPORT_TYPES = {"annualReports": "annual", "quarterlyReports": "quarterly"}
+"""The lists in Alpha Vantage's statements, and the `report_type` of their rows."""
+
+
+def find_lists(document: Mapping[str, Any]) -> list[str]:
+    """Return the names of the members that are lists of objects, and not empty."""
+    lists = {name: value for name, value in document.items() if isinstance(value, list) and value}
+    return [name for name, items in lists.items() if all(isinstance(item, dict) for item in items)]
+
+
+def find_listed_tables(document: Mapping[str, Any], wanted_names: Collection[str]) -> dict[str, DatedRows]:
+    """Return the wanted and the known lists as tables. Each row also gets the object's `symbol`."""
+    tables = {}
+    for name in find_lists(document):
+        if name not in wanted_names and name not in REPORT_TYPES:
+            continue
+        shared = {"symbol": document["symbol"]} if isinstance(document.get("symbol"), str) else {}
+        if name in REPORT_TYPES:
+            shared["report_type"] = REPORT_TYPES[name]
+        tables[name] = DatedRows([shared | row for row in document[name]])
+    return tables
