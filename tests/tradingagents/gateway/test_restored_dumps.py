@@ -13,6 +13,7 @@ import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
+from tests.hints.following import follow, printed_command, refusal_of
 from tests.support.move_units import cool
 from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, GatewayWithTwin, contents, quiet
 from tests.support.setups.installation import Installation
@@ -85,7 +86,8 @@ def test_a_dump_on_an_empty_server_stops_everything_until_the_rebuild(world, sit
         adopt.copy(world.stores, platform, quiet, is_replaced=True)
     assert "only copy" in site.tiering("delete", "originals", "--where", "true", "--reason", "x", "--yes").err
 
-    assert site.ok("gateway", "rebuild", "--json").json["collections"][0]["trimmed"] == ALL
+    rebuild = printed_command(refusal_of(site, "gateway", "recall"), "rebuild")
+    assert site.ok(*rebuild, "--json").json["collections"][0]["trimmed"] == ALL
     adopt.copy(world.stores, platform, quiet, is_replaced=True)
     world.stubs.delete_one({})
     with pytest.raises(errors.PermanentError, match="lacks the stubs"):
@@ -277,3 +279,12 @@ def test_a_restore_to_a_time_has_versions_that_were_deleted_or_came_again(world,
         assert contents(world.direct) == expected
     with pytest.raises(errors.NotFound, match="nothing was kept by then"):
         adopt.restore(world.stores, platform, NOW, quiet, NOW.replace(year=2000))
+
+
+@pytest.mark.slow
+def test_originals_are_deleted_without_loss_after_the_recall_that_the_refusal_names(world, site) -> None:
+    world.trim(BARS)
+    delete = ("delete", "originals", "--where", "true", "--reason", "unused", "--yes")
+    follow(site, refusal_of(site, *delete), "recall")
+    site.ok(*delete)
+    assert world.same(contents) == 0, "equal to the twin, without a further recall"
