@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from prefect import task
+from prefect import get_run_logger, task
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
@@ -45,7 +45,9 @@ def update_rows(
         target = planning.require_dataset(stores, dataset)
         if dry_run:
             integrity.warn_if_diverged(stores)
-            return deletion.select_update(stores, target, statement, now).rows.summary()
+            selected = deletion.select_update(stores, target, statement, now)
+            get_run_logger().info("The SQL was evaluated with %s.", selected.search.settings.used)
+            return selected.rows.summary()
         return deletion.update_rows(
             stores, deletion.select_update(stores, target, statement, now, rows_max), now, owner
         )

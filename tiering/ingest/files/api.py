@@ -46,6 +46,7 @@ from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier, map_errors
+from tiering.stores.postgres.time_settings import read_database_times
 
 CONFLICTS = ("refuse", "skip", "replace")
 FILES_SHOWN = 10
@@ -405,6 +406,9 @@ def _load_directly(
     if summary.hours is None or not are_exact(mapping.pg_type for mapping in inputs):
         return None
     if has_late_rows(stores, connection, dataset, _hourly_counts(summary)):
+        return None
+    # One COPY cannot read the file's times in UTC, and also evaluate the table's constraints in another time zone.
+    if not read_database_times(connection).is_utc:
         return None
     hot = identifier(partitions.hot_parent(dataset))
     if summary.is_plain and (stream := table.reader.sheet.plain(table.reader.layout.skipped)):

@@ -33,6 +33,7 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
 from tiering.stores.postgres.late_guard import Bounds, bypass_guard, multirange
+from tiering.stores.postgres.time_settings import database_times
 from tiering.stores.postgres.times import as_timestamptz
 
 PROBLEMS_SHOWN = 20
@@ -316,17 +317,22 @@ def _write_rows(
     bypass_guard(connection)
     insert = """INSERT INTO {hot} ({columns}) SELECT {columns} FROM pg_temp.loaded l
                 WHERE NOT EXISTS (SELECT FROM pg_temp.met m WHERE m.line = l.{line})"""
-    execute(connection, sql.SQL(insert).format(**parts))
+    _write_hot_table(connection, sql.SQL(insert).format(**parts))
     if is_replacing:
         source = sql.SQL(different + " WHERE {same} AND m.place = 'hot'").format(**parts)
         is_replaced = sql.SQL("EXISTS (SELECT FROM {})").format(source)
         update = sql.SQL("UPDATE {hot} h SET {sets} FROM {source} AND {segments}")
         for segments in prepare_write(connection, partitions.hot_parent(dataset), "h", is_replaced, dataset.key):
-            execute(connection, update.format(source=source, segments=segments, **parts))
+            _write_hot_table(connection, update.format(source=source, segments=segments, **parts))
     if is_replacing and has_stored:
         insert = "INSERT INTO {hot} ({all}) OVERRIDING SYSTEM VALUE SELECT {merged} FROM "
         insert += different + " JOIN pg_temp.stored h ON {same} WHERE m.place = 'stored'"
-        execute(connection, sql.SQL(insert).format(**parts))
+        _write_hot_table(connection, sql.SQL(insert).format(**parts))
+
+
+def _write_hot_table(connection: Connection, statement: sql.Composable) -> None:
+    with database_times(connection):
+        execute(connection, statement)
 
 
 def _earlier_rows(connection: Connection, dataset: Dataset) -> str:

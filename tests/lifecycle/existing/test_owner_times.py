@@ -1,0 +1,284 @@
+"""In a database in Shanghai with day-first dates, SQL and constraints mean what they do in psql.
+
+tests/twin/local_times.py draws queries, deletes, updates and conversions. This has the other commands.
+"""
+
+import asyncio
+import os
+import re
+import shlex
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from pymongo import MongoClient
+
+from tests.history.kill import run_killed
+from tests.support.setups.access_client import EASY
+from tests.support.setups.installation import NOW
+from tests.support.setups.mistakes import BACKUPS, BackedUpShop
+from tests.upgrade.releases import check_out
+from tiering.access import open_access
+
+slow = pytest.mark.slow
+
+# Each order is from 03:00 in Shanghai, which is the previous day in UTC. The order 0 is recent.
+TABLE = """
+    CREATE TABLE orders (id int PRIMARY KEY, created_at timestamptz NOT NULL, day date, due text, due_on date,
+                         shipped_at timestamp, CONSTRAINT local_day CHECK (day = created_at::date));
+    CREATE INDEX ON orders (created_at);
+    INSERT INTO orders SELECT n, ts, ts, '05/03/24', NULL, ts FROM (
+        SELECT n, timestamptz '2024-03-01 03:00' + (n - 1) * interval '20 days' FROM generate_series(1, 6) n
+        UNION ALL SELECT -n, timestamptz '2026-06-15 03:00' - n * interval '1 day' FROM generate_series(0, 11) n
+    ) t (n, ts)"""
+BEFORE_MARCH = "created_at < '2024-03-01'"
+KEPT_UTC = "This installation evaluates SQL with the time zone UTC"
+
+
+class ShanghaiShop(BackedUpShop):
+    policy = """
+shop: {hot_to_warm: 3mo, compression: 3mo, warm_to_cold: 6mo, retention: 20y}
+datasets:
+  orders: {class: shop, table: Shop.orders, time_column: created_at, unit: 1mo, key: [id]}
+  clicks: {class: shop, collection: clicks, time_column: ts, key: [_id], unit: 1mo, overrides: {compression: never}}
+"""
+    policy += BACKUPS
+
+    def set_database(self, setting):
+        [(name,)] = self.sql("SELECT current_database()")
+        self.sql(f"ALTER DATABASE {name} SET {setting}")
+
+    def install_and_move(self):
+        self.ok("install")
+        self.move("orders", "hot-to-warm", "warm-to-cold")
+        assert self.count("orders") == 12
+        return self
+
+    def count_selected(self, *words):
+        ran = self.ok(*words, "--dry-run", "--json")
+        return ran.json["row_count"], flatten(ran.err)
+
+    def assert_returns(self):
+        self.ok("untier", "orders")
+        self.assert_all_in_place("orders")
+
+
+def flatten(text):
+    return " ".join(text.split())
+
+
+def command_in(text, beginning):
+    """Return the words of the command or option that a message shows in backticks."""
+    return shlex.split(re.search(rf"`({beginning}[^`]*)`", flatten(text))[1])
+
+
+@pytest.fixture
+def shop(fresh_settings, tmp_path):
+    site = ShanghaiShop.configured(fresh_settings, tmp_path)
+    site.set_database("TimeZone = 'Asia/Shanghai'")
+    site.set_database("DateStyle = 'ISO, DMY'")
+    site.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
+    site.both(TABLE)
+    return site
+
+
+def test_a_delete_and_an_update_select_what_psql_does_and_name_the_zone(shop):
+    shop.install_and_move()
+    for condition, count in {BEFORE_MARCH: 0, "created_at > '01/06/26'": 12}.items():
+        assert shop.twin(f"SELECT count(*) FROM orders WHERE {condition}") == [(count,)]
+        for words in (("delete", "orders"), ("update", "orders", "--set", "due_on = due::date")):
+            selected, notes = shop.count_selected(*words, "--where", condition)
+            assert selected == count
+            assert "the time zone Asia/Shanghai" in notes
+    shop.assert_returns()
+
+
+@slow
+def test_an_installation_of_0_7_keeps_utc_and_warns_until_its_owner_switches(shop, caplog):
+    with shop.entered():
+        variables = os.environ | {"PYTHONPATH": str(check_out("0e131b9b"))}
+        subprocess.run([sys.executable, "-m", "tiering.cli", "install"], env=variables, check=True)
+    shop.install_and_move()
+
+    def warnings_of(*words):
+        caplog.clear()
+        shop.ok(*words, "--dry-run")
+        return caplog.text
+
+    delete = "delete", "orders", "--where", BEFORE_MARCH
+    assert shop.count_selected(*delete)[0] == 1
+    assert KEPT_UTC in (warning := warnings_of(*delete))
+    assert KEPT_UTC in warnings_of("convert", "orders", "--set", "due_on = due::date")
+    assert KEPT_UTC not in warnings_of("delete", "orders", "--where", "created_at < '2024-03-01Z'")
+    assert KEPT_UTC not in warnings_of("update", "orders", "--set", "due = upper(due)", "--where", "id = 1")
+    assert "--sql-settings database" in flatten(shop.tiering("doctor").out)
+    for engine in ("duckdb", "postgres"):
+        unaffected = "SELECT count(*), max(created_at) FROM orders WHERE created_at < now() AND day > '2024-03-01'"
+        assert "warnings" not in shop.ok("query", unaffected, "--engine", engine, "--json").json
+
+    shop.ok(*command_in(warning, "tiering install")[1:])
+    shop.ok("install")
+    assert shop.count_selected(*delete)[0] == 0
+    assert KEPT_UTC not in warnings_of(*delete)
+    assert "--sql-settings database" not in flatten(shop.tiering("doctor").out)
+
+
+@slow
+def test_constraints_use_the_databases_settings_even_if_the_installation_keeps_utc(shop, tmp_path):
+    shop.ok("install", "--sql-settings", "utc")
+    before = shop.back_up()
+    shop.ok("verify", "--store", "postgresql", "--prove")
+    shop.install_and_move()
+
+    deleted = shop.ok("delete", "orders", "--where", "id IN (0, 1)", "--reason", "a mistake", "--yes", "--json").json
+    shop.ok("undo", "--delete", deleted["number"])
+    shop.own("DELETE FROM orders WHERE id = -1")
+    shop.repair("orders", before)
+    shop.ok("update", "orders", "--set", "day = day", "--where", "id IN (0, 2)", "--reason", "no change", "--yes")
+    refused = shop.tiering("update", "orders", "--set", "day = created_at", "--where", "id = 2", "--yes")
+    assert "local_day" in refused.err
+
+    header = "id,created_at,day\n"
+    (tmp_path / "wrong.csv").write_text(f"{header}100,2026-06-14T19:00:00Z,2026-06-14\n")
+    assert "local_day" in shop.tiering("load", tmp_path / "wrong.csv", "--dataset", "orders").err
+    (tmp_path / "right.csv").write_text(f"{header}100,2026-06-14T19:00:00Z,2026-06-15\n")
+    shop.ok("load", tmp_path / "right.csv", "--dataset", "orders")
+
+    async def write():
+        at = datetime(2026, 6, 14, 19, tzinfo=UTC)
+        async with open_access(budgets=EASY) as access:
+            for number, mode in ((101, "real_time"), (102, "analytical")):
+                row = {"id": number, "created_at": at, "day": at.date() + timedelta(days=1)}
+                await access.write("orders", [row | dict.fromkeys(("due", "due_on", "shipped_at"))], mode=mode)
+
+    with shop.entered():
+        asyncio.run(write())
+    shop.twin("INSERT INTO orders SELECT generate_series(100, 102), '2026-06-14T19:00:00Z', '2026-06-15'")
+    shop.assert_returns()
+
+
+@slow
+def test_withheld_rows_are_selected_and_corrected_in_the_databases_zone(shop):
+    shop.install_and_move()
+    shop.twin("UPDATE orders SET due_on = created_at::date WHERE created_at::date = '2024-03-01'")
+    shop.both("ALTER TABLE orders ADD CHECK (id <> 1 OR due_on IS NOT NULL)")
+    assert shop.tiering("untier", "orders").code != 0
+
+    listed = shop.ok("withheld", "orders", "--where", "created_at::date = '01/03/24'", "--json").json
+    assert [row[:2] for row in listed["rows"]] == [["1", "2024-02-29 19:00:00+00"]]
+    shop.ok("withheld", "orders", "--where", "created_at::date = '2024-03-01'", "--set", "due_on = created_at::date")
+    shop.assert_returns()
+
+
+@slow
+def test_a_repair_selects_in_the_databases_zone(shop):
+    shop.ok("install")
+    before = shop.back_up()
+    shop.own("DELETE FROM orders WHERE id = 1")
+    shop.repair("orders", before, "--where", "created_at::date = '01/03/24'")
+    shop.assert_all_in_place("orders")
+
+
+@slow
+@pytest.mark.parametrize("zone", ["Asia/Shanghai", "UTC"])
+def test_a_cast_is_repeated_in_the_zone_of_its_migration(shop, zone):
+    """Rails and Django migrate in UTC whatever the database's zone is. psql does not."""
+    shop.install_and_move()
+    shop.both(f"SET TimeZone = '{zone}'; ALTER TABLE orders ALTER shipped_at TYPE timestamptz")
+    shop.both("UPDATE orders SET due_on = created_at::date WHERE id <= 0")
+    shop.twin("UPDATE orders SET due_on = created_at::date")
+    words = ["convert", "orders", "--set", "due_on = created_at::date"]
+
+    refused = shop.tiering(*words)
+
+    assert refused.code != 0
+    words += command_in(refused.err, "--set") if zone == "UTC" else ["--set", "shipped_at = shipped_at"]
+    shop.ok(*words)
+    shop.assert_returns()
+
+
+@slow
+def test_a_cast_that_was_confirmed_in_utc_needs_no_option(shop):
+    shop.install_and_move()
+    shop.both("SET TimeZone = UTC; ALTER TABLE orders ALTER shipped_at TYPE timestamptz")
+    shop.assert_returns()
+
+
+@slow
+@pytest.mark.parametrize("command", ["convert", "update"])
+def test_interrupted_work_is_finished_in_the_zone_in_which_it_began(shop, command, request):
+    shop.install_and_move()
+    words = [command, "orders", "--set", "due_on = created_at::date"]
+    words += ["--where", "id > 0", "--reason", "test", "--yes"] if command == "update" else []
+    policies = shop.directory / "deployments" / "policies.yaml"
+    with (shop.directory / ".env").open("a") as settings:  # the killed command runs in another directory
+        settings.write(f"TIERING_POLICIES='{policies}'\n")
+    database = MongoClient(shop.setting("hot_mongo_url")).get_default_database()
+    request.addfinalizer(database.client.close)
+    world = SimpleNamespace(site=shop, directory=shop.directory, mongo=lambda _: database)
+    changed = "SELECT count(due_on) FROM orders"
+    for change in range(1, 200, 2):
+        assert run_killed(world, words, change) is None
+        if shop.query(changed) != [(0,)]:
+            break
+    assert shop.query(changed) < [(6,)]
+
+    shop.set_database("TimeZone = UTC")
+    shop.own("ALTER TABLE orders DROP CONSTRAINT local_day")
+    shop.ok(*words)
+
+    shop.set_database("TimeZone = 'Asia/Shanghai'")
+    shop.twin("UPDATE orders SET due_on = created_at::date WHERE id > 0")
+    shop.assert_returns()
+
+
+@slow
+def test_documents_are_selected_in_the_databases_zone_or_not_at_all(shop):
+    with shop.mongo() as database:
+        database.clicks.insert_many([{"ts": datetime(2024, 2, 29, 19, tzinfo=UTC)}, {"ts": NOW}])
+    shop.ok("install")
+    assert shop.count_selected("delete", "clicks", "--where", "ts < '2024-03-01'")[0] == 0
+
+    refused = shop.tiering("delete", "clicks", "--where", "ts > '01/01/27'", "--reason", "test", "--yes")
+    assert "'2024-03-05'" in refused.err
+    shop.set_database("TimeZone = 'UTC-8'")  # DuckDB would take this for a zone west of Greenwich
+    refused = shop.tiering("delete", "clicks", "--where", "ts < '2024-03-01'", "--reason", "test", "--yes")
+    assert "does not know the database's time zone" in flatten(refused.err)
+    assert shop.query("SELECT count(*) FROM clicks") == [(2,)]
+
+
+@slow
+def test_the_default_engine_warns_only_if_the_rows_bring_a_difference_out(shop):
+    shop.own("""ALTER TABLE orders ALTER due TYPE text COLLATE "en-x-icu", ALTER created_at DROP NOT NULL;
+                CREATE COLLATION caseless (PROVIDER = icu, LOCALE = 'en-u-ks-level2', DETERMINISTIC = false);
+                ALTER TABLE orders ADD buyer text COLLATE caseless, ADD city text COLLATE "C";
+                UPDATE orders SET due = 'bee', due_on = day, city = 'Oslo'""")
+    shop.install_and_move()
+    statements = {
+        "SELECT due, count(*) FROM orders GROUP BY 1 ORDER BY 1": "by code point",
+        "SELECT due, max(due_on) FROM orders GROUP BY 1 ORDER BY 2 DESC": "NULLs last",
+        "SELECT id FROM orders ORDER BY created_at DESC LIMIT 1": "NULLs last",
+        "SELECT count(*) FROM orders WHERE city ILIKE 'e%'": "leaves them unchanged",
+    }
+
+    def warnings_of(statement):
+        return " ".join(shop.ok("query", statement, "--json").json.get("warnings", ()))
+
+    assert not any(map(warnings_of, statements))
+    assert "treats some different texts as equal" in warnings_of("SELECT count(DISTINCT buyer) FROM orders")
+    shop.own("INSERT INTO orders (id, due, city) VALUES (100, 'Yak', 'Évry')")
+    for statement, cause in statements.items():
+        assert cause in warnings_of(statement)
+        assert "`--engine postgres` gives PostgreSQL's result" in warnings_of(statement)
+
+
+@slow
+def test_a_hold_on_dates_says_that_they_are_in_utc(shop):
+    shop.ok("install")
+    words = "hold", "place", "orders", "--reason", "a case"
+    assert "midnight UTC" in flatten(shop.ok(*words, "--from", "2024-03-01", "--to", "2024-04-01").err)
+    assert (
+        "midnight UTC" not in shop.ok(*words, "--from", "2024-03-01T00:00+08:00", "--to", "2024-04-01T00:00+08:00").err
+    )
