@@ -5,7 +5,15 @@ import csv
 import psycopg2
 import pytest
 
-from tests.hints.following import CHILD, CHILD_ENTRY, PARTITIONS, follow, printed_command, printed_commands, refusal_of
+from tests.hints.following import (
+    CHILD,
+    CHILD_ENTRY,
+    PARTITIONS,
+    follow,
+    printed_command,
+    printed_commands,
+    refusal_of,
+)
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.shop import write_suite
@@ -277,3 +285,41 @@ def test_a_table_without_samples_is_filled_from_a_file(create, tmp_path):
     follow(site, refusal_of(site, "seed"), "load", FILE="rows.csv", NAME="t")
     site.twin("INSERT INTO t VALUES (55, '2025-01-20Z', 55, 'new')")
     site.assert_returns()
+
+
+def test_an_expired_unit_is_brought_back_for_its_late_rows(create):
+    site = create(("key: [id]", "key: [id, at]"), **PARTITIONED).tier()
+    site.set_policy(("retention: 10y", "retention: 1y"))
+    site.move("t", "expire")
+    site.set_policy()
+    site.both("INSERT INTO t VALUES (55, '2025-01-20Z', 55, 'late')")
+    units = site.ok("explain", "t", "--all", "--at", NOW, "--json").json["units"]
+    follow(site, "\n".join(reason["text"] for unit in units for reason in unit["reasons"]), "undo")
+    site.move("t", "merge")
+    site.assert_returns()
+
+
+def test_a_new_foreign_key_is_kept_by_bringing_the_rows_back(create):
+    site = create(WITH_CHILD, change=CHILD).tier()
+    site.both("CREATE TABLE other (id int PRIMARY KEY, t_id int REFERENCES t); INSERT INTO other VALUES (1, 25)")
+    follow(site, site.tiering("install").err, "untier")
+    site.both("INSERT INTO other VALUES (2, 5)")
+    site.assert_all_in_place("t", "child", "other")
+
+
+def test_children_that_moved_without_a_subject_are_erased_after_they_are_back(create):
+    two_keys = """ALTER TABLE t ADD code text COLLATE public.any_case UNIQUE; UPDATE t SET code = 'c' || id;
+                  UPDATE t SET owner = 'person-number-' || id % 3;
+                  CREATE TABLE child (id int PRIMARY KEY, code text COLLATE public.any_case REFERENCES t (code));
+                  CREATE INDEX ON child (code); INSERT INTO child SELECT id, code FROM t"""
+    collation = """CREATE COLLATION IF NOT EXISTS public.any_case
+                   (provider = icu, locale = 'und-u-ks-level2', deterministic = false);"""
+    site = create(WITH_CHILD, change=collation + two_keys).tier()
+    site.add_key("t", "subject: owner")
+    site.ok("install")
+    erase = ("erase", "--user", "person-number-1", "--reason", "asked")
+    follow(site, refusal_of(site, *erase), "untier")
+    site.sweep_at_once()
+    site.ok(*erase)
+    site.twin("DELETE FROM child WHERE id % 3 = 1; DELETE FROM t WHERE id % 3 = 1")
+    site.assert_all_in_place("t", "child")
