@@ -13,7 +13,7 @@ from tests.hints.texts import ROOT, Text
 from tiering.cli.commands import COMMANDS
 
 TABLE = Path(__file__).with_name("hints.tsv")
-STATES = ("followed", "typed", "untested", "pending", "no-change")
+STATES = ("followed", "typed", "untested", "no-change")
 
 CHANGING_COMMANDS = frozenset(
     {
