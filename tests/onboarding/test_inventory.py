@@ -172,7 +172,9 @@ def test_a_new_foreign_key_suggests_the_largest_table_that_nothing_refers_to(fre
     shop.own("CREATE TABLE issues (order_id int REFERENCES orders ON DELETE SET NULL)")
     hint = shop.run("orders").err
     assert "tiering untier orders" in hint
-    assert "such as Shop.notes" in hint
+    assert "leave orders out of the policy" in hint, "no table that could be tiered alone has a time"
+    shop.own("ALTER TABLE notes ADD written_at timestamptz")
+    assert "such as Shop.notes" in shop.run("orders").err
 
 
 @pytest.mark.slow

@@ -69,6 +69,13 @@ def is_heap(connection: Connection, table: str) -> bool:
     return bool(fetch_value(connection, statement, (regclass(table),)))
 
 
+def has_time_column(connection: Connection, table: str) -> bool:
+    """Return whether a table has a column of dates or timestamps."""
+    statement = """SELECT FROM pg_attribute WHERE attrelid = to_regclass(%s) AND NOT attisdropped
+                   AND atttypid = ANY('{date,timestamp,timestamptz}'::regtype[])"""
+    return bool(fetch_catalog(connection, statement, (regclass(table),)))
+
+
 def has_index(connection: Connection, table: str, columns: Sequence[str]) -> bool:
     """Return whether a B-tree index of all rows begins with one of these columns."""
     statement = """SELECT FROM pg_index x JOIN pg_class c ON c.oid = indexrelid JOIN pg_am m ON m.oid = relam

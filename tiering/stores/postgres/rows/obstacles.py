@@ -65,12 +65,13 @@ def _outer_key_obstacle(
             f"If the rows of {key.table} should leave too, and it has no other parent, give it "
             f"`parent: {dataset.name}` in the policy. Otherwise run {drop}."
         )
-    if leaves := [member.table for member in family if not catalog.referencing_keys(connection, member.table)]:
-        largest = max(leaves, key=lambda table: catalog.count_pages(connection, table))
-        remedy += (
-            f" To keep the constraint, run `tiering untier {dataset.root.name}` if rows have moved, and tier only a "
-            f"table that nothing refers to, such as {largest}, by a time of its own."
-        )
+    remedy += f" To keep the constraint, run `tiering untier {dataset.root.name}` if rows have moved, and "
+    leaves = [member.table for member in family if not catalog.referencing_keys(connection, member.table)]
+    if dated := [table for table in leaves if catalog.has_time_column(connection, table)]:
+        largest = max(dated, key=lambda table: catalog.count_pages(connection, table))
+        remedy += f"tier only a table that nothing refers to, such as {largest}, by a time of its own."
+    else:
+        remedy += f"leave {dataset.root.name} out of the policy."
     return Obstacle(cause, remedy)
 
 
