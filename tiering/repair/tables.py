@@ -295,7 +295,10 @@ class TableComparison(Comparison):
         for parent, key in self._graph.keys:
             if key.outlives and parent in incomplete_tables:
                 options = " ".join(f"--column {name}" for name in key.columns)
-                remedy = f"To set them again, repair that table afterwards with `--replace {options}`."
+                remedy = (
+                    f"To set them again, repair that table afterwards with `--replace {options} --where CONDITION`. "
+                    "Select only the rows that referred to the deleted rows, or later changes to others are undone too."
+                )
                 self.unchecked.append(f"the references in {key.table}")
                 yield f"A delete from {parent} clears the references in {key.table}. {remedy}"
 

@@ -21,7 +21,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
+from tiering.lifecycle.plan.backfill import CORRECTION_HINT, plan_backfill, require_due_for_lake
 from tiering.lifecycle.plan.grid import UnitGrid
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retries import retry_patiently
@@ -171,7 +171,10 @@ def _run_moves(
         for move_id in lifecycle.begin_moves(stores, plan):
             receipt = retry_patiently(lifecycle.run_move, stores, move_id, now, owner)
             if receipt.state is State.QUARANTINED:
-                hint = f"The rows are stored and visible. Fix the cause, then `tiering release {receipt.unit.name}`."
+                hint = (
+                    f"The rows are stored and visible. {CORRECTION_HINT} "
+                    f"Then run `tiering release {receipt.unit.name}`."
+                )
                 raise errors.VerificationError("write", str(receipt.unit), receipt.problem, hint)
     cause = "its units change faster than they can be moved to the lake"
     raise errors.CommitConflict("write", dataset.name, cause, "The rows are stored and visible. Retry the call.")

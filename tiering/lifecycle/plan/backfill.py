@@ -15,6 +15,10 @@ from tiering.model import Dataset, Form, Move, Plan, Residence, Tier, Transition
 from tiering.model.text import format_time
 from tiering.policy.spans import due_time
 
+CORRECTION_HINT = (
+    "Fix the cause as docs/runbooks/quarantine.md describes: an UPDATE of the hot table does not reach a sealed unit."
+)
+
 
 def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetime) -> None:
     """Reject units that do not belong in the lake at `now`.
@@ -60,7 +64,7 @@ def plan_backfill(
 
 def _next_move(residence: Residence) -> Move | None:
     if residence.quarantine:
-        hint = f"Its rows are stored and visible. Fix the cause, then `tiering release {residence.unit.name}`."
+        hint = f"Its rows are stored and visible. {CORRECTION_HINT} Then run `tiering release {residence.unit.name}`."
         raise errors.VerificationError("write", str(residence.unit), f"in quarantine: {residence.quarantine}", hint)
     if residence.tier is Tier.EXPIRED or residence.move_transition is Transition.EXPIRE:
         raise errors.PermanentError("write", str(residence.unit), "its retention is over", "It no longer accepts rows.")

@@ -144,7 +144,9 @@ def _try_record_layout(stores: Stores, dataset: Dataset, actor: str) -> ColumnLa
             cause = f"it has had more than {COLUMNS_MAX} columns, including dropped ones"
             hint = (
                 "Drop the newest columns. That deletes their values, so first copy any that you need to another table. "
-                f"To have these columns, run `tiering untier {dataset.root.name}` before you add them again."
+                f"To have these columns, then run `tiering untier {dataset.root.name}`, let the sweep finish, and give "
+                f"the dataset {dataset.name} a new name in the policy file, which starts the count again. "
+                "Then add the columns, and run `tiering install`."
             )
             raise errors.SchemaMismatch("record columns of", dataset.name, cause, hint)
         put_columns(connection, dataset.name, source, lineage.columns)
