@@ -3,6 +3,7 @@
 import pytest
 
 from tests.deletion.stopped_moves import stop_before_commit, stores_of
+from tests.hints.following import follow
 from tests.support.setups.few_datasets import without_mongo
 from tests.twin.tenants import LOOKUP, POLICY, YOUNG_DAY, KeylessChild, TenantTable, time_of
 from tiering.context import reuse_stores
@@ -313,3 +314,23 @@ def test_the_policy_refuses(keys, cause):
     entry = f"class: saas, time_column: at, key: [at], unit: 1d, tenant_retention: {{column: tenant, {keys}"
     with pytest.raises(PolicyError, match=cause):
         parse_policies(f"{POLICY}{{orders: {{{entry}}}}}", "policies.yaml")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_mistake", [True, False], ids=["undo", "accept"])
+def test_an_unusual_expiry_of_tenants_is_undone_or_accepted_as_advised(site, is_mistake):
+    site.write(0)
+    site.move_until(0, "hot-to-warm", "warm-to-cold")
+    site.write(1)
+    (expiry,) = site.run_expiry(30).json["tenant_expiries"]
+    (warning,) = expiry["warnings"]
+    if is_mistake:
+        site.set_policy(("10d", "5y"), ("20d", "5y"))
+        follow(site, warning, "undo")
+        assert site.run_expiry(30).code == 0
+    else:
+        follow(site, warning, "sweep")
+        assert site.sql(KEPT_UNITS) == [(0,)]
+        site.expire_twin(30)
+    site.ok("untier", "orders")
+    site.compare_hot()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 
 from tests.hints.commands import find_commands
@@ -47,6 +48,13 @@ def printed_command(message, *wanted, **values):
     matches = [words for words in printed_commands(message, **values) if set(wanted) <= set(words)]
     assert len(matches) == 1, f"{len(matches)} commands have {wanted} in: {message}"
     return matches[0]
+
+
+def printed_options(message, option):
+    """Return the words of the one phrase in backticks that begins with an option, such as `--fire counter`."""
+    phrases = set(re.findall(rf"`({option}(?: [^`]*)?)`", message))
+    assert len(phrases) == 1, f"{len(phrases)} phrases begin with {option} in: {message}"
+    return shlex.split(phrases.pop())
 
 
 def follow(site, message, *wanted, **values):

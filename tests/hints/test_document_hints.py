@@ -1,6 +1,7 @@
 """The hints that change documents, followed as printed and compared with a plain collection."""
 
 import pytest
+from gridfs import GridFS
 
 from tests.hints.following import follow, printed_command, refusal_of
 from tests.support.setups.installation import NOW
@@ -52,3 +53,28 @@ def test_documents_that_a_ttl_index_would_expire_are_deleted_first(site):
     follow(site, refusal_of(site, "untier", "leads"), "delete", CONDITION=f"\"at\" = '{TIMES[3].isoformat()}'")
     site.database.twin.delete_one({"_id": 3})
     assert_returns(site)
+
+
+def test_a_capped_collection_is_replaced_by_an_ordinary_one(site):
+    site.database.create_collection("leads", capped=True, size=100_000)
+    site.fill()
+    assert "Replace it with an ordinary collection" in refusal_of(site, "install")
+    site.database.ordinary.insert_many(site.database.leads.find())
+    site.database.ordinary.rename("leads", dropTarget=True)
+    site.tier()
+    assert site.database.leads.count_documents({}) == 10
+    assert_returns(site)
+
+
+def test_the_moved_documents_of_a_gridfs_bucket_are_brought_back(site):
+    for at in TIMES:
+        GridFS(site.database).put(str(at).encode(), at=at)
+    site.database.twin.insert_many(site.database.fs.files.find())
+    site.set_policy(("collection: leads", "collection: fs.files"))
+    site.database.fs.chunks.rename("hidden")  # earlier releases did not recognise a bucket
+    site.tier()
+    site.database.hidden.rename("fs.chunks")
+    assert site.database.fs.files.count_documents({}) == 10
+    follow(site, refusal_of(site, "install"), "untier", DATASET="leads")
+    assert site.raw("fs.files") == site.raw("twin")
+    assert [file.read().decode() for file in GridFS(site.database).find().sort("at")] == list(map(str, TIMES))

@@ -3,7 +3,8 @@
 import psycopg2
 import pytest
 
-from tests.hints.following import CHILD, CHILD_ENTRY, follow, printed_commands, refusal_of, remedies_of
+from tests.hints.following import CHILD, CHILD_ENTRY, follow, printed_command, printed_commands, refusal_of, remedies_of
+from tiering.policy.inventory import COLUMNS_MAX
 
 pytestmark = pytest.mark.slow
 
@@ -134,6 +135,19 @@ def test_the_time_column_is_changed_after_the_rows_are_back(create):
     site.assert_returns()
 
 
+def test_a_view_that_a_failed_install_has_disabled_works_again_after_its_hint(create):
+    site = create(change="ALTER TABLE t ADD seen timestamptz; UPDATE t SET seen = at + interval '1 day'")
+    site.set_policy(("time_column: at", "time_column: seen"))
+    site.sql("ALTER TABLE tiering.audit ADD CONSTRAINT fails CHECK (action <> 'redefine')")
+    refusal_of(site, "install")
+    site.sql("ALTER TABLE tiering.audit DROP CONSTRAINT fails")
+    rows = "SELECT id, v, seen FROM {}.t ORDER BY id"
+    with pytest.raises(psycopg2.Error, match="is out of date") as refusal:
+        site.sql(rows.format("live"))
+    follow(site, str(refusal.value), "install")
+    assert site.sql(rows.format("live")) == site.sql(rows.format("twin"))
+
+
 def test_a_dataset_is_renamed_after_the_rows_are_back(create):
     site = create().tier()
     edit = ("  t: {", "  renamed: {")
@@ -146,3 +160,25 @@ def test_a_dataset_is_renamed_after_the_rows_are_back(create):
     site.ok("install")
     site.move("renamed", "hot-to-warm", "warm-to-cold")
     assert site.query("SELECT id, v FROM renamed ORDER BY id") == site.twin("SELECT id, v FROM t ORDER BY id")
+
+
+def test_columns_above_the_limit_are_added_again_under_a_new_name(create):
+    site = create().tier()
+    # The ledger's entry for the last of many dropped columns. Installing that many real ones takes a minute.
+    site.sql(f"""INSERT INTO tiering.lake_column (dataset, field_id, name, pg_type, attnum, source, is_live)
+                 SELECT dataset, {COLUMNS_MAX}, 'dropped', pg_type, {COLUMNS_MAX}, source, false
+                 FROM tiering.lake_column WHERE name = 'v'""")
+    site.both("ALTER TABLE t ADD newest int; UPDATE t SET newest = id WHERE id >= 20")
+    hint = refusal_of(site, "install")
+    assert "a new name" in hint
+    site.own("CREATE TABLE saved AS SELECT id, newest FROM t; ALTER TABLE t DROP newest")
+    follow(site, refusal_of(site, *printed_command(hint, "untier")), "--discard")
+    follow(site, hint, "untier")
+    assert site.sweep_at_once().code == 0
+    site.set_policy(("  t: {", "  renamed: {"))
+    site.own("ALTER TABLE t ADD newest int; UPDATE t SET newest = saved.newest FROM saved WHERE saved.id = t.id")
+    follow(site, hint, "install")
+    site.move("renamed", "hot-to-warm", "warm-to-cold")
+    assert site.count("t") == 10
+    rows = "SELECT id, v, newest FROM {} ORDER BY id"
+    assert site.query(rows.format("renamed")) == site.twin(rows.format("t"))

@@ -1,6 +1,7 @@
 """The hints that delete, correct, release or bring back rows, followed as printed and compared with a plain table."""
 
 import csv
+import re
 
 import psycopg2
 import pytest
@@ -13,6 +14,7 @@ from tests.hints.following import (
     printed_command,
     printed_commands,
     refusal_of,
+    remedies_of,
 )
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
@@ -21,6 +23,7 @@ from tiering import errors
 from tiering.access import open_sync_access
 from tiering.context import open_current_stores
 from tiering.monitor.data_map import collect_maps
+from tiering.monitor.docs import DataDocs
 from tiering.monitor.plan.attention import data_issues
 
 pytestmark = pytest.mark.slow
@@ -102,7 +105,7 @@ def test_an_unusual_expiry_is_undone_or_accepted(create, is_mistake):
     site.assert_returns()
 
 
-@pytest.mark.parametrize("source", ["run", "explain", "overview"])
+@pytest.mark.parametrize("source", ["run", "explain", "overview", "data docs"])
 def test_a_quarantined_unit_is_corrected_and_released(create, tmp_path, source):
     write_suite(tmp_path / "suite.json", "v")
     suite = ("unit: 1mo", f"unit: 1mo, suite: {tmp_path / 'suite.json'}")
@@ -114,6 +117,10 @@ def test_a_quarantined_unit_is_corrected_and_released(create, tmp_path, source):
     elif source == "overview":
         with site.entered(), open_current_stores() as stores:
             (hint,) = [item.remedy for item in data_issues(collect_maps(stores))]
+    elif source == "data docs":
+        with site.entered(), open_current_stores() as stores:
+            _, page = DataDocs(stores.warm, tmp_path / "deployments" / "policies.yaml").get("validations/t/2025-01-01")
+        hint = page.decode()
     site.both("UPDATE t SET v = 5 WHERE id = 5")
     follow(site, hint, "release", UNIT="t/2025-01-01")
     site.tier().assert_returns()
@@ -209,6 +216,18 @@ def test_uninstall_leaves_every_row_in_the_table(create):
     follow(site, refusal_of(site, "uninstall", "--yes"), "untier")
     site.ok("uninstall", "--yes")
     site.assert_all_in_place("t")
+
+
+def test_the_owners_table_in_our_schema_is_moved_out_before_uninstall(create):
+    site = create()
+    site.own("CREATE TABLE tiering.notes AS TABLE t")
+    site.twin("CREATE TABLE notes AS TABLE t")
+    table, clause = re.search(
+        r"are not ours: .*?(tiering\.\w+)\. Move them with (.*)\.", refusal_of(site, "uninstall")
+    ).groups()
+    site.own(f'ALTER TABLE {table} {clause} "Shop"')
+    site.ok("uninstall", "--yes")
+    site.assert_all_in_place("t", "notes")
 
 
 def test_a_dataset_leaves_the_policy_with_every_row_in_its_table(create):
@@ -318,7 +337,9 @@ def test_children_that_moved_without_a_subject_are_erased_after_they_are_back(cr
     site.add_key("t", "subject: owner")
     site.ok("install")
     erase = ("erase", "--user", "person-number-1", "--reason", "asked")
-    follow(site, refusal_of(site, *erase), "untier")
+    untier = printed_command(refusal_of(site, *erase), "untier")
+    assert printed_command(remedies_of(site, "subject"), "untier") == untier
+    site.ok(*untier)
     site.sweep_at_once()
     site.ok(*erase)
     site.twin("DELETE FROM child WHERE id % 3 = 1; DELETE FROM t WHERE id % 3 = 1")

@@ -11,6 +11,7 @@ import pytest
 
 from tests.deletion.notes import DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
 from tests.deletion.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
+from tests.hints.following import follow, refusal_of
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.growth import calls
 from tests.support.setups.few_datasets import without_mongo
@@ -174,6 +175,23 @@ def test_a_killed_erasure_is_reported_until_it_is_run_again(orders):
 
     orders.sql("DELETE FROM plain WHERE person = 'anna'")
     require_settled(orders)
+
+
+@pytest.mark.parametrize("words", [UPDATE, ("uninstall", "--dry-run")], ids=lambda words: words[0])
+def test_a_command_that_waits_for_an_erasure_says_how_to_finish_it(orders, words):
+    fail(orders, ERASE, f"{AT_THE_WARM_UNIT} OR NEW.action = 'erase'")
+
+    follow(orders, refusal_of(orders, *words), "erase", ID="anna", TEXT="a request")
+
+    orders.sql("DELETE FROM plain WHERE person = 'anna'")
+    if words == UPDATE:
+        orders.ok(*UPDATE)
+        orders.sql("UPDATE plain SET total = total / 2")
+        require_settled(orders)
+    else:
+        orders.ok("untier", "orders")
+        orders.ok("uninstall", "--yes")
+        assert orders.sql("TABLE orders ORDER BY id") == orders.sql("TABLE plain ORDER BY id")
 
 
 def test_a_killed_conversion_is_reported_until_it_is_finished(orders):

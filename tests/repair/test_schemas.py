@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 
+from tests.hints.following import printed_options
 from tests.support.setups.installation import NOW
 from tests.support.setups.plain_schemas import open_applications, trigger
 from tests.support.wait import wait_until
@@ -40,7 +41,13 @@ SCRIPTS = {
     "large": ACCOUNTS + DEFAULTS + "INSERT INTO accounts (name) SELECT generate_series(1, 1500)",
     **dict.fromkeys(("resumed", "amounts", "refused", "evened", "once"), ACCOUNTS + trigger(*COUNTER) + ROWS),
     "many": ACCOUNTS + trigger(*COUNTER) + ROWS + "INSERT INTO accounts (name) SELECT generate_series(1, 1100)",
-    "cleared": PLAIN.replace("CASCADE, amount", "SET NULL, amount"),
+    **dict.fromkeys(("cleared", "relinked"), PLAIN.replace("CASCADE, amount", "SET NULL, amount")),
+    **dict.fromkeys(("unwritten", "orphaned"), PLAIN),
+    "parts": ACCOUNTS
+    + "CREATE TABLE mails (account_id int);"
+    + trigger("greet", "AFTER INSERT", "accounts", "INSERT INTO mails VALUES (new.id)")
+    + ROWS
+    + "INSERT INTO entries (account_id, amount) SELECT 1 + n % 2, n FROM generate_series(1, 50000) n",
     "keyless": PLAIN + "CREATE TABLE tags (id int REFERENCES accounts ON DELETE CASCADE); INSERT INTO tags VALUES (1)",
     "retyped": PLAIN,
     "dynamic": ACCOUNTS + trigger(*COUNTER[:3], DYNAMIC_SUM) + ROWS,
@@ -154,8 +161,10 @@ def test_a_refused_transaction_of_updates_runs_once(apps):
 def test_replaced_amounts_do_not_leave_the_balance_behind(apps):
     app = apps["amounts"]
     app.own("UPDATE entries SET amount = 0")
-    assert "`--fire counter`" in app.refuse("entries", "--replace", "--column", "amount", "--suppress", "all").err
-    assert app.repair("entries", "--replace", "--column", "amount", "--fire", "counter").code == 0
+    options = ["--replace", "--column", "amount"]
+    fire = printed_options(app.refuse("entries", *options, "--suppress", "all").err, "--fire")
+    assert fire == ["--fire", "counter"]
+    assert app.repair("entries", *options, *fire).code == 0
     app.assert_equals_twin()
 
 
@@ -206,8 +215,8 @@ def test_the_verdict_names_a_table_that_was_left_out(apps):
 def test_a_parent_that_cannot_be_compared_gets_children_only_on_request(apps):
     app = apps["retyped"]
     app.own("DELETE FROM entries; ALTER TABLE accounts ALTER balance TYPE bigint")
-    assert "--same-rows" in app.refuse("entries").err
-    assert app.repair("entries", "--same-rows").json["unchecked"] == ["retyped.accounts"]
+    options = printed_options(app.refuse("entries").err, "--same-rows")
+    assert app.repair("entries", *options).json["unchecked"] == ["retyped.accounts"]
     app.assert_equals_twin()
 
 
@@ -216,6 +225,12 @@ def test_the_dry_run_foresees_what_is_too_large_for_one_transaction(apps):
     fired, tied = apps["ring"].repair("rings", "--fire", "all", "--dry-run").json["obstacles"]
     assert "trigger idle" in fired
     assert "tie together" in tied
+
+    app = apps["ring"]
+    for table in ("rings", "links"):
+        assert app.repair(table, *printed_options(tied, "--into"), f"ring.{table}_before").code == 0
+        app.own(f"INSERT INTO {table} TABLE {table}_before; DROP TABLE {table}_before")
+    app.assert_equals_twin()
 
 
 def test_a_trigger_that_skips_moves_raises_the_balance_again(apps):
@@ -382,4 +397,52 @@ with tiering.embedded.scratch_directory(pathlib.Path(sys.argv[1]), "tiering-scra
     assert "was erased after" in app.repair("people", "--keep-hours", 1).out
     app.twin("DELETE FROM people WHERE home_id = 1; DELETE FROM homes WHERE id = 1")
     assert app.repair("people").code == 0
+    app.assert_equals_twin()
+
+
+def test_a_repair_that_leaves_rows_out_names_the_option_that_writes_them(apps):
+    app = apps["unwritten"]
+    app.own("UPDATE entries SET amount = 0 WHERE id = 1")
+    replace = printed_options(app.repair("entries").err, "--replace")
+    app.own("DELETE FROM entries WHERE id = 2")
+    options = [*replace, "--column", "amount"]
+    insert = printed_options(app.repair("entries", *options).err, "--insert-missing")
+    assert app.repair("entries", *options, *insert).code == 0
+    app.assert_equals_twin()
+
+
+@pytest.mark.parametrize("answer", ["parent first", "--where", "--insert-missing"])
+def test_earlier_values_that_refer_to_a_missing_row_return_as_advised(apps, answer):
+    app = apps["orphaned"]
+    app.own("UPDATE entries SET account_id = 1; DELETE FROM accounts WHERE id = 2; UPDATE entries SET amount = 0")
+    options = ["--replace", "--column", "account_id", "--column", "amount"]
+    hint = app.refuse("entries", *options).err
+    if answer == "--insert-missing":
+        options += printed_options(hint, answer)
+    else:
+        if answer == "--where":
+            assert app.repair("entries", *options, *printed_options(hint, answer), "account_id = 1").code == 0
+            untouched = [(3, 1, 0)]
+            assert app.own("TABLE entries ORDER BY id") == app.twin("TABLE entries ORDER BY id LIMIT 2") + untouched
+        assert app.repair("accounts").code == 0
+    assert app.repair("entries", *options).code == 0
+    app.assert_equals_twin()
+
+
+def test_cleared_references_are_set_again_and_a_later_change_stays(apps):
+    app = apps["relinked"]
+    app.both("INSERT INTO accounts VALUES (3, 'cy'); UPDATE entries SET account_id = 3 WHERE id = 3")
+    app.own("DELETE FROM accounts WHERE id = 1")
+    options = printed_options(app.repair("accounts").err, "--replace")
+    assert app.repair("entries", *(word.replace("CONDITION", "account_id = 1") for word in options)).code == 0
+    app.assert_equals_twin()
+
+
+def test_tables_that_are_too_large_for_one_transaction_fire_their_trigger_in_parts(apps):
+    app = apps["parts"]
+    app.own("TRUNCATE accounts, mails CASCADE")
+    hint = app.refuse("accounts", "--fire", "greet").err
+    for account in (1, 2):
+        part = [*printed_options(hint, "--where"), f"id = {account}", *printed_options(hint, "--keep-hours"), 1]
+        assert app.repair("accounts", "--fire", "greet", *part).code == 0
     app.assert_equals_twin()

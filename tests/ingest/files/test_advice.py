@@ -280,6 +280,17 @@ def test_no_encoding_is_suggested_for_one_bad_line_in_utf8(site, filler_rows):
     assert "--encoding" not in hint
 
 
+@pytest.mark.slow
+def test_a_column_that_makes_a_document_too_large_is_left_out(site):
+    site.write("publish_time,title,category", f"{MINUTES[0]},A,short", f"{MINUTES[1]},B,{'x' * (16 << 20)}")
+    hint = site.refusal(NEWS)
+    assert "16 MiB" in hint
+    assert site.articles("title") == []
+    (option,) = suggested(hint, "--ignore")
+    assert "category" in site.load(f"{NEWS} {option.replace('NAME', 'category')}").err
+    assert site.articles("title", "category") == [("A", None), ("B", None)]
+
+
 def test_a_repeated_id_is_kept_in_another_field(site):
     site.write("_id,publish_time,title", f"7,{MINUTES[0]},A", f"7,{MINUTES[1]},B")
     hint = site.refusal(NEWS)

@@ -11,6 +11,7 @@ import psycopg2
 import pytest
 from psycopg2.extensions import parse_dsn
 
+from tests.hints.following import follow, remedies_of
 from tests.support.people import contents
 from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.archived import ROOT, archived, clone
@@ -400,6 +401,18 @@ def test_an_embedded_lake_is_named_as_the_only_copy_and_a_wrong_folder_as_such(e
         words = ["make", "-f", ROOT / "Makefile", "clean", f"PY={sys.executable}"]
         cleaned = subprocess.run(words, capture_output=True, text=True, check=False)
     assert ("438 cold rows" in cleaned.stderr, (empty.directory / ".stack" / "s3").exists()) == (True, True)
+
+
+@slow
+def test_rows_outlive_the_embedded_lake_once_they_are_brought_back_as_advised(empty):
+    empty.configure(files_bucket="tiering-files")
+    with Stack(empty.directory / ".stack", {"s3"}) as stack:
+        empty.configure(**{name.removeprefix("TIERING_"): value for name, value in stack.variables().items()})
+        empty.tier()
+        follow(empty, remedies_of(empty, "only copy"), "untier", DATASET="page_views")
+        assert remedies_of(empty, "only copy") == ""
+    empty.sql(TABLE.replace("page_views", "plain"), ("user-",))
+    assert empty.sql("TABLE page_views ORDER BY id") == empty.sql("TABLE plain ORDER BY id")
 
 
 @slow
