@@ -50,6 +50,9 @@ CONDITIONS = (
     "(ts AT TIME ZONE 'Asia/Tokyo')::date {op} '{day}'",
     "wall {op} timestamptz '{moment}:00+00'",
     "wall {op} ts",
+    "ts - timestamptz '{moment}:00' {op} interval '24 hours'",
+    "ts {op} '{moment}:00 CST'",
+    "extract(hour FROM ts AT TIME ZONE 'CST') {op} {hour}",
     "day {op} timestamptz '{moment}:00+00'",
     "ts {op} '{styled_day}'",
     "due::date {op} '{day}'",
@@ -87,6 +90,8 @@ CAUSES = {
     r"name [<>B]|ORDER BY name|\(name": "by code point",
     r"\b(n|2) DESC": "NULLs last",
     r"due::date|\d/\d": "whatever the database's date style",
+    r"ts - ": "subtracts two times",
+    r"CST": "abbreviations such as CST",
     r"::text": "has the date style",
 }
 """The statements that DuckDB may answer differently, with the words of the warning that must then name the cause."""
@@ -132,6 +137,9 @@ datasets: {things: {class: shop, table: Shop.things, time_column: ts, unit: 1mo,
         key = "" if self.database.is_append_only else ", PRIMARY KEY (ts, id)"
         table = f"CREATE TABLE things ({COLUMNS}{key})"
         self.twin(table)
+        if self.database.keeps_utc:
+            # The twin then runs a statement in UTC, but our table's constraint still uses the database's zone.
+            self.twin("ALTER TABLE things DROP CONSTRAINT things_check")
         if self.database.is_append_only:
             self.set_policy(("key: [id]", "append_only: true"))
         if self.database.layout == "managed":

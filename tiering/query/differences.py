@@ -16,7 +16,7 @@ from tiering.query.kinds import TableScan
 from tiering.query.plan.dialect import DialectDifference
 from tiering.query.plan.ordering import Collation, find_order_differences
 from tiering.query.plan.syntax import Node
-from tiering.query.plan.times import UNKNOWN_ZONE, find_style_differences, may_depend_on_zone
+from tiering.query.plan.times import UNKNOWN_ZONE, find_style_differences, find_zone_differences, may_depend_on_zone
 from tiering.query.plan.traits import StatementValues
 from tiering.query.stores import catalog
 from tiering.query.views import DatasetView
@@ -32,6 +32,7 @@ def find_time_differences(
     """List the differences that the time zone and the date style cause. DuckDB runs the statement in `time_zone`."""
     values = StatementValues(select, [column for scan in scans for column in scan.visible_columns])
     differences = list(find_style_differences(select, values, settings.database))
+    differences += find_zone_differences(select, values, time_zone)
     has_unknown_zone = time_zone == "UTC" and not settings.used.is_utc
     if (has_unknown_zone or settings.has_other_zone) and may_depend_on_zone(select, values):
         if has_unknown_zone:

@@ -62,6 +62,7 @@ _HINTS = (
     (_OVERFLOW.pattern, "A DECIMAL has at most 38 digits. Cast an operand to floating point: `close::double`."),
     (r"Overflow in", "Cast an operand to a wider type: `::hugeint` or `::double`."),
     (_UNKNOWN_COLUMN, _COLUMNS_HINT),
+    (r"^Conversion Error: invalid (date|timestamp)", "Write it as '2024-03-05 08:00:00', or use --engine postgres."),
     (r"^Conversion Error", "Correct the value or the cast. `TRY_CAST` gives NULL for a value that does not convert."),
     (r"^Invalid Input Error: column ", ""),  # a macro's error has its own hint
 )

@@ -7,7 +7,14 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model.time_settings import TimeSettings
 from tiering.query.plan.ordering import DEFAULT_COLLATION, NULL_ORDER, Collation, find_order_differences
 from tiering.query.plan.syntax import require_select
-from tiering.query.plan.times import DATE_ORDER, find_style_differences, may_depend_on_zone
+from tiering.query.plan.times import (
+    ABBREVIATION,
+    DATE_ORDER,
+    SUBTRACTION,
+    find_style_differences,
+    find_zone_differences,
+    may_depend_on_zone,
+)
 from tiering.query.plan.traits import StatementValues
 from tiering.query.stores.duck import parse_sql
 
@@ -112,3 +119,22 @@ def test_dates_whose_year_is_not_first(text, expected):
 )
 def test_the_statements_that_a_time_zone_can_affect(text, expected):
     assert may_depend_on_zone(*parse(text)) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "zone", "expected"),
+    [
+        ("SELECT ts - interval '1 day', day - day, n - 1, -n, epoch(ts) - epoch(now()) FROM t", "Europe/Rome", None),
+        ("SELECT max(ts) - min(ts) FROM t", "UTC", None),
+        ("SELECT max(ts) - min(ts) FROM t", "Europe/Rome", SUBTRACTION),
+        ("SELECT ts - lag(ts) OVER (), now() - day FROM t", "Europe/Rome", SUBTRACTION),
+        ("FROM t WHERE ts < '2024-03-01 08:00:00 UTC' AND name = '8:00 CST' AND date_part('day', ts) = 1", "UTC", None),
+        ("SELECT ts AT TIME ZONE 'UTC', ts AT TIME ZONE 'Asia/Tokyo' FROM t", "UTC", None),
+        ("FROM t WHERE ts < '2024-03-01 08:00:00 CST'", "UTC", ABBREVIATION),
+        ("SELECT timestamptz '2024-03-01 08:00:00.5 est'", "UTC", ABBREVIATION),
+        ("SELECT ts AT TIME ZONE 'CET' FROM t", "UTC", ABBREVIATION),
+    ],
+)
+def test_subtractions_and_abbreviations_of_zones(text, zone, expected):
+    warnings = {difference.warning for difference in find_zone_differences(*parse(text), zone)}
+    assert warnings == ({expected.format(zone)} if expected else set())

@@ -1,6 +1,7 @@
 """Find out whether the time zone or the date style can affect a statement that DuckDB runs.
 
-DuckDB follows a time zone as PostgreSQL does. It has no date style, and always reads and prints the year first.
+DuckDB follows a time zone as PostgreSQL does, except in a subtraction. It has no date style, and always reads and
+prints the year first.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from tiering.query.plan.traits import (
     function_name,
     list_expressions,
     list_operands,
+    string_value,
 )
 
 DATE_ORDER = (
@@ -35,7 +37,16 @@ UNKNOWN_ZONE = (
     "DuckDB does not know the database's time zone, {}, so it uses UTC. "
     "Give the database a time zone that has a name, such as Asia/Shanghai."
 )
+SUBTRACTION = (
+    "DuckDB subtracts two times as the clock in {} shows them, so the result is wrong if the clocks were changed "
+    "between them. `epoch(a) - epoch(b)` gives the seconds that have passed."
+)
+ABBREVIATION = (
+    "DuckDB and PostgreSQL give different offsets to abbreviations such as CST. "
+    "Write an offset such as '2024-03-01 08:00:00+08', or a name such as Asia/Shanghai."
+)
 
+_ZONE_ABBREVIATION = re.compile(r"(?!UTC|GMT)[A-Z]{3,5}", re.IGNORECASE)
 _ZONE_FREE_FUNCTIONS = re.compile(rf"count|epoch(_[mun]s)?|isfinite|{PICKING_FUNCTIONS.pattern}")
 _TEXT_FUNCTIONS = re.compile(r"\|\||concat(_ws)?|string_agg|format")
 _TYPES_WITH_TIMES = re.compile(r"timestamp.*\[\]|date\[\]|(date|ts|tstz)(multi)?range.*")
@@ -61,6 +72,22 @@ def find_style_differences(select: Node, values: StatementValues, times: TimeSet
         for column in () if times.prints_like_tiering else operands.columns:
             if column.kind is Kind.EXACT_TEXT and _TYPES_WITH_TIMES.fullmatch(column.pg_type):
                 yield DialectDifference(STORED_TIMES.format(column.name, times))
+
+
+def find_zone_differences(select: Node, values: StatementValues, time_zone: str) -> Iterator[DialectDifference]:
+    """Yield a difference for each place where DuckDB, which runs in `time_zone`, has its own rules for zones."""
+    for node in list_expressions(select):
+        name = function_name(node)
+        operands = list_operands(node)
+        traits = values.unite(operands).traits
+        target = CAST_TRAITS.get(node.get("cast_type", {}).get("id", ""), Trait.NONE)
+        has_abbreviated_literal = Trait.ABBREVIATED_ZONE in traits and Trait.INSTANT in target | traits
+        zone_names = map(string_value, operands) if name == "timezone" else ()
+        if has_abbreviated_literal or any(map(_ZONE_ABBREVIATION.fullmatch, zone_names)):
+            yield DialectDifference(ABBREVIATION)
+        has_only_times = all(values.of(operand).traits & (DATED | Trait.LITERAL) for operand in operands)
+        if name == "-" and has_only_times and Trait.INSTANT in traits and time_zone != "UTC":
+            yield DialectDifference(SUBTRACTION.format(time_zone))
 
 
 def may_depend_on_zone(select: Node, values: StatementValues) -> bool:

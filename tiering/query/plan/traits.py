@@ -31,6 +31,8 @@ class Trait(Flag):
     """A literal such as '2024-03-01 08:00'."""
     YEAR_NOT_FIRST = auto()
     """A literal such as '05/03/24'."""
+    ABBREVIATED_ZONE = auto()
+    """A literal such as '2024-03-01 08:00:00 CST'."""
     COMPUTED = auto()
     """The value is not one that is stored in a column."""
     NEW_NULL = auto()
@@ -40,6 +42,7 @@ class Trait(Flag):
 DATED = Trait.INSTANT | Trait.WALL_CLOCK
 YEAR_NOT_FIRST = r"^\s*\d{1,2}[-/\\ ]\d{1,2}[-/\\ ]\d"
 _WITHOUT_OFFSET = re.compile(r"\s*\d+[-/]\d+[-/]\d+([ T][\d:.]+)?\s*")
+_ABBREVIATED_ZONE = re.compile(r":[\d.]+ *(?!UTC|GMT)[A-Z]{3,5} *$", re.IGNORECASE)
 
 _KIND_TRAITS = {
     Kind.TEXT: Trait.TEXT,
@@ -303,4 +306,6 @@ def _constant_traits(node: Node) -> Trait:
         traits |= Trait.WITHOUT_OFFSET
     if re.search(YEAR_NOT_FIRST, string_value(node)):
         traits |= Trait.YEAR_NOT_FIRST
+    if _ABBREVIATED_ZONE.search(string_value(node)):
+        traits |= Trait.ABBREVIATED_ZONE
     return traits
