@@ -127,7 +127,8 @@ def _return_pieces(
     causes: list[str] = []
     for piece in split.pieces:
         is_violation: sql.Composable = sql.SQL("false")
-        if tally.tries_every_row and not batches.dataset.parent:
+        # The constraints are written for the new types, so they cannot be tried on rows that are yet to be cast.
+        if tally.tries_every_row and not batches.dataset.parent and not batches.members[0].casts:
             with batches.transaction() as connection:
                 split.prefer_range_scan(connection)
                 piece_causes, is_violation = find_violations(connection, batches.dataset, table, piece.condition)

@@ -19,6 +19,7 @@ from tiering.model import Dataset
 from tiering.policy.inventory import SKIP_TRIGGER
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_value, identifier
+from tiering.stores.postgres.rows.casts import ColumnCast, find_casts
 from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key, hot_columns, join_ancestors
 from tiering.stores.postgres.time_settings import database_times
@@ -36,7 +37,7 @@ class TransferTable:
         written: those of its `columns` that an INSERT sets.
         defaults: column → SQL for the rows that left before it was added with a volatile default.
         reference: its foreign key to the member above; None for the first.
-        casts: column → the type that it has in `table`, but not yet in `holding_table`.
+        casts: column → its cast from the type in `holding_table` to the type in `table`, if they differ.
     """
 
     dataset: Dataset
@@ -46,7 +47,7 @@ class TransferTable:
     written: tuple[str, ...]
     defaults: Mapping[str, str]
     reference: ForeignKey | None
-    casts: Mapping[str, str]
+    casts: Mapping[str, ColumnCast]
 
 
 def datasets_in_batch(dataset: Dataset) -> tuple[Dataset, ...]:
@@ -69,18 +70,8 @@ def read_members(
         defaults = {name: text for name, text in all_defaults.items() if (member.name, name) in unknown}
         reference = None if is_first else foreign_key(connection, member)
         holding_table = root_holding_table if is_first else late_table
-        casts = _find_casts(connection, holding_table, table) if holding_table else {}
+        casts = find_casts(connection, holding_table, table) if holding_table else {}
         yield TransferTable(member, table, holding_table, columns, written, defaults, reference, casts)
-
-
-def _find_casts(connection: Connection, source: str, target: str) -> dict[str, str]:
-    """Return the target's types where the source has others. A cast to a character type would cut a long value."""
-    source_types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, source)}
-    casts = {}
-    for _, name, pg_type, _ in partitions.numbered_columns(connection, target):
-        if source_types.get(name, pg_type) != pg_type:
-            casts[name] = "text" if pg_type.startswith("character") else pg_type
-    return casts
 
 
 def ctid_condition(positions: Sequence[str], alias: str = "") -> sql.Composed:
@@ -239,10 +230,9 @@ def move_rows_back(
 
     # A deferred constraint must fail in this statement and not at the commit, so that it is reported as a refusal.
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tiering.moving = 'on'")
-    # A migration's cast was confirmed in UTC (table_facts.py), so it must not be repeated in another time zone.
-    has_casts = any(part.casts for part in members)
+    needs_utc = any(cast.needs_utc_session for part in members for cast in part.casts.values())
     try:
-        with nullcontext() if has_casts else database_times(connection):
+        with nullcontext() if needs_utc else database_times(connection):
             [(mismatches, count)] = fetch(connection, statement)
     except (psycopg2.IntegrityError, psycopg2.errors.RaiseException) as exc:
         # The detail quotes values. It would reach the ledger and the logs, where no erasure can follow it.
@@ -271,7 +261,7 @@ def _insert_ctes(member: TransferTable, yields: bool) -> sql.Composed:
     taken: sql.Composable = _cte_name("taken", dataset)
     if member.casts:
         cast_columns = sql.SQL(", ").join(
-            sql.Identifier(name) + sql.SQL(f"::{member.casts[name]}" if name in member.casts else "")
+            member.casts[name].select_item(name) if name in member.casts else sql.Identifier(name)
             for name in member.columns
         )
         taken = sql.SQL("(SELECT {} FROM {})").format(cast_columns, taken)

@@ -1,0 +1,54 @@
+"""The casts of rows that return to a table in which a migration has changed a column's type.
+
+The migration's cast was confirmed in UTC (table_facts.py), so it must be repeated in UTC. The same statement evaluates
+the owner's constraints, which need the database's time zone. A cast therefore names UTC itself where it can.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres import partitions
+
+_INSTANT = re.compile(r"timestamp(\(\d\))? with time zone")
+_WALL_CLOCK = re.compile(r"date|timestamp(\(\d\))? without time zone")
+_TIMELESS = re.compile(r"(small|big)int|integer|numeric.*|real|double precision|text|character.*|uuid|bytea|boolean")
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnCast:
+    """A cast between two types, named as `format_type` names them."""
+
+    source: str
+    target: str
+
+    @property
+    def needs_utc_session(self) -> bool:
+        """Whether the cast may depend on the session's time zone or date style, as one between a time and a text."""
+        types = (self.source, self.target)
+        are_times = all(_INSTANT.fullmatch(name) or _WALL_CLOCK.fullmatch(name) for name in types)
+        return not are_times and not all(map(_TIMELESS.fullmatch, types))
+
+    def select_item(self, column: str) -> sql.Composed:
+        """Return the cast of a column, under the column's name."""
+        value = "{0}"
+        if _INSTANT.fullmatch(self.source) and _WALL_CLOCK.fullmatch(self.target):
+            value = "({0} AT TIME ZONE 'UTC')"
+        elif _WALL_CLOCK.fullmatch(self.source) and _INSTANT.fullmatch(self.target):
+            value = "({0}::timestamp AT TIME ZONE 'UTC')"
+        return sql.SQL(value + "::{1} AS {0}").format(sql.Identifier(column), sql.SQL(self.target))
+
+
+def find_casts(connection: Connection, source: str, target: str) -> dict[str, ColumnCast]:
+    """Return the casts of the columns that have other types in the table `target` than in the table `source`."""
+    source_types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, source)}
+    casts = {}
+    for _, name, pg_type, _ in partitions.numbered_columns(connection, target):
+        if source_types.get(name, pg_type) != pg_type:
+            # A cast to a character type would cut a long value.
+            casts[name] = ColumnCast(source_types[name], "text" if pg_type.startswith("character") else pg_type)
+    return casts
