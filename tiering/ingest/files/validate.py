@@ -74,7 +74,7 @@ def validate(reader: TableReader, progress: Any) -> ValidationSummary:
 def require_no_rows(reader: TableReader) -> None:
     """Raise SchemaMismatch if a table that yields nothing to load has rows, and not only a header and comments."""
     header = reader.layout.header
-    cells_min = 2 if reader.sheet.is_grid else 1  # a single cell is a comment
+    cells_min = 2 if reader.sheet.is_grid else 0  # in a grid, a single cell is a comment
     for lines, batch in reader.sheet.batches(reader.layout.skipped, len(header)):
         cell_counts = sum(column.is_valid().cast(pa.int32()).to_numpy() for column in batch.columns)
         if not (row_lines := lines.to_numpy()[cell_counts >= cells_min]).size:
