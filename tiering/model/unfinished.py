@@ -63,7 +63,7 @@ class UnfinishedWork:
         untier = f"tiering untier {self.dataset}{bounds}"
         return {
             WorkKind.UPDATE: (
-                "To finish it, run the update again with the same --set, --where and --reason. "
+                "To finish it, run the update again with the same --set, --where, --reason and other options. "
                 f"To abandon it, run `tiering undo --update {self.number}`."
             ),
             WorkKind.UNDO_UPDATE: f"To finish it, run `tiering undo --update {self.number}`.",
@@ -77,7 +77,7 @@ class UnfinishedWork:
                 "An erasure cannot be abandoned."
             ),
             WorkKind.UNTIER: (
-                f"To finish it, run `{untier}`. To abandon it, run `{untier} --resume-tiering`, which is refused "
-                "while a unit is only half back."
+                f"To finish it, run `{untier}`. To abandon it, run `{untier} --resume-tiering`. "
+                "That command tells you if a unit is only half back, and must be finished first."
             ),
         }[self.kind]

@@ -207,6 +207,41 @@ def test_a_cast_that_was_confirmed_in_utc_needs_no_option(shop):
 
 
 @slow
+@pytest.mark.parametrize("key_type", ["numeric(12, 0)", "text"])
+def test_constraints_use_the_databases_zone_while_a_key_is_cast(shop, key_type):
+    shop.install_and_move()
+    shop.both(f"ALTER TABLE orders ALTER id TYPE {key_type}")
+    shop.assert_returns()
+
+
+@slow
+def test_a_time_column_is_cast_in_utc_while_constraints_use_the_databases_zone(shop):
+    shop.both("ALTER TABLE orders DROP CONSTRAINT local_day, ADD paid_at timestamptz")
+    shop.both("UPDATE orders SET paid_at = created_at")
+    shop.both("ALTER TABLE orders ADD CHECK (day = paid_at::date)")
+    shop.install_and_move()
+    shop.both("ALTER TABLE orders ALTER created_at TYPE timestamp USING created_at AT TIME ZONE 'UTC'")
+    shop.assert_returns()
+
+
+@slow
+def test_a_trigger_stores_the_local_time_even_if_the_installation_keeps_utc(shop):
+    shop.own("""ALTER TABLE orders ADD updated_at timestamp;
+                CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql
+                  AS 'BEGIN NEW.updated_at = now(); RETURN NEW; END';
+                CREATE TRIGGER touch BEFORE UPDATE ON orders FOR EACH ROW
+                  WHEN (current_setting('tiering.moving', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION touch()""")
+    shop.ok("install", "--sql-settings", "utc")
+    shop.install_and_move()
+    words = "update", "orders", "--set", "due = 'soon'", "--where", "id IN (0, 1)", "--reason", "a test", "--yes"
+    [(began_at,)] = shop.sql("SELECT localtimestamp")
+    shop.ok(*words, "--fire", "touch")
+    shop.ok("untier", "orders")
+    touched = shop.own(f"SELECT id FROM orders WHERE updated_at BETWEEN '{began_at}' AND localtimestamp ORDER BY id")
+    assert touched == [(0,), (1,)]
+
+
+@slow
 @pytest.mark.parametrize("command", ["convert", "update"])
 def test_interrupted_work_is_finished_in_the_zone_in_which_it_began(shop, command, request):
     shop.install_and_move()

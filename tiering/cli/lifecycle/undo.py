@@ -103,7 +103,7 @@ def _describe_skipped_rows(units: Sequence[UndoableMove]) -> list[str]:
     for move in units:
         counts[move.update] += len(move.skipped_keys)
     return [
-        f"Not undone: update {number} was not undone in {plural(count, 'row')} that changed or disappeared after it. "
+        f"The undo of update {number} skipped {plural(count, 'row')} that changed or disappeared after the update. "
         "The result lists their keys. See docs/runbooks/update.md#rows-that-an-undo-skips."
         for number, count in counts.items()
         if count

@@ -19,7 +19,7 @@ from tiering.deletion.stores.update_triggers import (
     list_triggers,
     require_suppressible,
 )
-from tiering.model import Column, Dataset
+from tiering.model import Column, Dataset, Kind
 from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.query.plan import BadQuery
 from tiering.stores.postgres import partitions
@@ -29,7 +29,7 @@ from tiering.stores.postgres.matching import mentions_name
 from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
 from tiering.stores.postgres.rows.constraints import outgoing_keys
-from tiering.stores.postgres.time_settings import may_differ_in_psql, use_times
+from tiering.stores.postgres.time_settings import database_times, may_differ_in_psql, use_times
 
 NEW_ROW = "new row"
 """The alias of a row with its new values, in `RowChange.violation_sql`."""
@@ -140,9 +140,7 @@ def plan_change(
     if choice is not None:
         triggers = list_triggers(connection, table, [*expressions, *generated])
         if stamped_columns := choose_stamped_columns(dataset, triggers, choice):
-            # One value for all units, as in the one transaction of a plain UPDATE.
-            now_sql = f"'{fetch_value(connection, 'SELECT now()').isoformat()}'::timestamptz"
-            expressions = {**expressions, **dict.fromkeys(stamped_columns, now_sql)}
+            expressions = {**expressions, **_stamp_expressions(connection, live, stamped_columns)}
             generated = _find_generated(computed, expressions)
             triggers = list_triggers(connection, table, [*expressions, *generated])
         require_suppressible(dataset, triggers)
@@ -160,6 +158,16 @@ def plan_change(
     limited_types = dict(fetch(connection, _LIMITED_TYPES, (regclass(table),)))
     trigger_names = tuple(sorted({trigger.name for trigger in triggers}))
     return RowChange(expressions, condition, generated, columns, violations, limited_types, trigger_names)
+
+
+def _stamp_expressions(connection: Connection, live: Sequence[Column], names: Collection[str]) -> dict[str, str]:
+    """Return the present time as a constant for each column, because a plain UPDATE gives every row the same time."""
+    # The owner's trigger would run in the database's time zone, even if this installation keeps UTC.
+    with database_times(connection):
+        [(instant, local_time)] = fetch(connection, "SELECT to_json(now()), to_json(localtimestamp)")
+    local_names = {column.name for column in live if column.kind in (Kind.TIMESTAMP, Kind.DATE)}
+    instant_sql = f"'{instant}'::timestamptz"
+    return {name: f"'{local_time}'::timestamp" if name in local_names else instant_sql for name in names}
 
 
 def _find_generated(computed: Mapping[str, str], set_names: Collection[str]) -> dict[str, str]:
@@ -249,7 +257,8 @@ def require_repeatable(connection: Connection, dataset: Dataset, change: RowChan
 
     has_clock_keyword = re.search(r"\b(CURRENT_(DATE|TIME)|LOCALTIME)", re.sub("'[^']*'", "", definition))
     if function or reads_clock or has_clock_keyword or casts_clock_word(connection, tree):
-        cause = f"{f'{function}()' if function else 'the current time'} may have another value in each unit"
+        clock = f"{function}()" if function else "the current time, as in CURRENT_DATE, 'now' or 'today',"
+        cause = f"{clock} may have another value in each unit"
         raise BadQuery("update", dataset.name, cause, "Write a constant, or use an IMMUTABLE function.")
     if relation:
         hint = "A subquery can read tables that are not tiered. Copy the values that you need to such a table."
