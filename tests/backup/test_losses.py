@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.hints.following import printed_command
 from tests.support.setups.installation import Installation, days_ago
 from tiering.backup import BackupSteps, api
 from tiering.embedded import Stack
@@ -54,7 +55,11 @@ def test_the_last_good_backup_outlives_its_retention_until_the_loss_is_accepted(
     assert alerts(site) == [("SourceShrank", "application_data/main")]
     assert [loss["good_backup_id"] for loss in site.ok("backups", "--json").json["losses"]] == [ids[1]]
     assert site.tiering("backups", "accept-loss", "lake").code == 1
-    site.ok("backups", "accept-loss", FILES)
+    with site.entered():
+        [caveat] = BackupSteps(settings, catalogue).list_caveats(backup)
+    accept = printed_command(caveat, "accept-loss", "--source", "main")
+    assert printed_command(" ".join(site.ok("backups", "retention", "--json").out.split()), "accept-loss") == accept
+    site.ok(*accept)
     assert kept_ids() == ids[3:]
     assert not alerts(site)
 

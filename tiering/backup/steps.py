@@ -148,7 +148,7 @@ class BackupSteps:
             remedy = f"If it has replaced the primary, run `{command}`."
             caveats.append(f"the earlier backups are of another cluster than this server. {remedy}")
         for loss in list_open_losses(self.catalogue.vault, backup.store, backup.source):
-            command = f"tiering backups accept-loss {backup.store}"
+            command = f"tiering backups accept-loss {backup.store} --source {backup.source}"
             caveats.append(f"{loss}. Restore it (docs/runbooks/alerts.md) or, if that is intended, run `{command}`.")
         return [f"{backup.store}/{backup.source}: {caveat}" for caveat in caveats]
 

@@ -81,7 +81,8 @@ def rebuild(
     output.note(
         describe_addresses(directory) if start else "Nothing is archived or scheduled until you run `tiering up`."
     )
-    output.exit_on_problems([f"{problem} Then run `tiering rebuild` again." for problem in result.problems])
+    remedy = "Then run `tiering rebuild` again, with the same options."
+    output.exit_on_problems([f"{problem} {remedy}" for problem in result.problems])
     if result.reconciled.lost_rows:
         raise typer.Exit(output.DIFFERENCES)
 

@@ -111,5 +111,10 @@ def require_restored(directory: Path) -> None:
     """
     journal = read_restore_journal(directory)
     if journal is not None and not journal["is_restored"]:
-        hint = "Run `tiering rebuild` again; it continues where it stopped."
+        # Without its target, a rebuild that has restored nothing yet would begin again, and go to `latest`.
+        target = journal["plan"]["target"] or "latest"
+        hint = (
+            f"Run `tiering rebuild --to {target}`, with the other options of the interrupted command. "
+            "It continues where it stopped."
+        )
         raise StackError("start", str(directory), "a rebuild has not restored all stores yet", hint)

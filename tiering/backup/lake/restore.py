@@ -118,7 +118,11 @@ def restore_in_place(
     damaged = [copy for copy in copies if copy.must_overwrite]
     if damaged and not is_approved:
         cause = f"found {plural(len(damaged), 'object')} with wrong contents, including {damaged[0].reference.location}"
-        raise HeldError("restore", "lake", cause, "Approve overwriting them with intact versions.")
+        hint = (
+            "To overwrite them with intact versions, run `tiering restore --store lake --into in-place --overwrite`. "
+            "In a recovery, add --approve NAME instead."
+        )
+        raise HeldError("restore", "lake", cause, hint)
 
     if not dry_run:
         for copy in copies:

@@ -129,9 +129,10 @@ class ArchivedClusters:
         raise NotFound("restore", self.subject, cause, "Name one of these with --cluster.")
 
     def _ambiguity_error(self, target: str, cause: str) -> NotFound:
+        source = self.subject.partition("/")[2]
         hint = (
             f"Name the cluster with --cluster; after a loss, that is {self._primary.system_id} "
             "(docs/runbooks/restore.md). Only if a new cluster has the data, as after pg_upgrade, "
-            "run `tiering backup postgresql --primary` on it."
+            f"run `tiering backup postgresql --primary --source {source}` on it."
         )
         return NotFound("restore", f"{self.subject} to {target}", f"{cause}: {self}", hint)

@@ -52,7 +52,9 @@ PROVEN_MIN = 2
 """The number of PROVEN full backups that are kept regardless of age."""
 
 _KEY_MAY_BE_FOUND = "its key is missing; --expire-unreadable deletes it"
-_PRECEDES_LOSS = "the source has lost most of its content since; `tiering backups accept-loss {}` lets it expire"
+_PRECEDES_LOSS = (
+    "the source has lost most of its content since; `tiering backups accept-loss {} --source {}` lets it expire"
+)
 _MAY_BE_INTACT = "it is needed if a test restore failed only because of the scratch server"
 _AFTER_ALL = "~"
 """A string that sorts after every encoded position."""
@@ -294,7 +296,7 @@ def _reasons_to_keep(
     for backup, reason in proven + bases.chosen + choose_long_term(entries, strategy.long_term, now, reached_ids):
         reasons[backup.backup_id].append(reason)
     for backup_id in _backups_before_losses(entries, good_backup_ids):
-        reasons[backup_id].append(_PRECEDES_LOSS.format(strategy.store))
+        reasons[backup_id].append(_PRECEDES_LOSS.format(strategy.store, entries[0].backup.source))
 
     parents = {entry.backup.backup_id: entry.backup.parent_id for entry in entries}
     linked_ids: set[str] = set()

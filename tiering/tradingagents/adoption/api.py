@@ -266,7 +266,11 @@ def switch(
     cutover = ledger.read_cutover(stores)
     discover_databases(stores, platform)
     if cutover:
-        hint = "If the platform was restarted, run `tiering adopt back` and then switch again."
+        hint = (
+            "If the platform was restarted, stop it, run `tiering adopt back PLATFORM`, and then "
+            "`tiering adopt switch PLATFORM`. That overwrites the rows that were changed here "
+            "with the platform's values."
+        )
         _require_unchanged(cutover.digests, _collection_digests(platform, progress), "after the switchover", hint)
         return cutover, []
     if question := platform.roles.question():

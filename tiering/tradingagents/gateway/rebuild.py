@@ -139,7 +139,10 @@ class StubRebuild:
             hint = "Give the time at which its dump began with --dumped-at, or --complete if it lacks no document."
             raise errors.BadArgument(_OPERATION, namespace, f"it came without its markers in {MARKERS}", hint)
         if self._record.is_forgotten(namespace, at) and not self.options.may_lose:
-            hint = "Restore a later dump, use `tiering adopt restore --at TIME`, or go on with --accept-loss."
+            hint = (
+                "Restore a later dump, or set TIERING_PLATFORM_URL to an empty server and run "
+                "`tiering adopt restore --at TIME`. Otherwise --accept-loss gives up the documents of those stubs."
+            )
             raise errors.VerificationError(_OPERATION, namespace, "not all stubs of that time are recorded", hint)
         manifests = self._record.manifests(namespace, self._record.names(namespace, at))
         return [marker_of(new_stub_id(), manifest) for manifest in manifests]

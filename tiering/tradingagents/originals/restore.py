@@ -138,8 +138,13 @@ def _require_empty(server: SourceServer, namespaces: Collection[str], expected: 
     is_resuming, _ = server.last_restore()
     foreign = existing - set(namespaces) if is_resuming else existing
     if foreign or any(map(server.count_trimmed, namespaces)):
-        hint = "Nothing was changed. Name an empty server, or stop the application and drop that database first."
-        raise errors.AlreadyExists("restore into", server.name, f"it has {min(foreign, default=STUBS)}", hint)
+        obstacle = min(foreign, default=STUBS)
+        hint = (
+            "Nothing was changed. Name an empty server, or stop the application and drop the database "
+            f"{split_namespace(obstacle)[0]}. Dump it first: the restore does not bring back what was written since "
+            "the last round of `tiering adopt follow`."
+        )
+        raise errors.AlreadyExists("restore into", server.name, f"it has {obstacle}", hint)
     return existing
 
 

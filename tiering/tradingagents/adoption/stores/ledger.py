@@ -51,7 +51,10 @@ def lock_for_writing(stores: Stores) -> Iterator[None]:
     """
     with begin_operation(stores, Operation.ADOPT):
         if cutover := read_cutover(stores):
-            hint = "The datasets are now newer than the platform. `tiering adopt back` undoes the switchover."
+            hint = (
+                "The datasets are now newer than the platform. `tiering adopt back PLATFORM` undoes the switchover. "
+                "The next copy then overwrites the rows that were changed here with the platform's values."
+            )
             raise PermanentError("adopt", SUBJECT, f"already switched over at {cutover.at.isoformat()}", hint)
         yield
 
