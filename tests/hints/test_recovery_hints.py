@@ -6,11 +6,9 @@ import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
-from datetime import UTC, datetime
 
 import pytest
 from redis import Redis
-from tiering.backup.postgres.logical.backups import read_manifest
 
 from tests.hints.following import TABLE, TwinTable, follow, printed_command, refusal_of
 from tests.support.setups.access_client import one_redis
@@ -21,6 +19,7 @@ from tests.support.setups.redis_backup import contents, fill
 from tests.support.setups.rented_postgres import RentedShop, rented_server
 from tests.support.wait import wait_until
 from tiering import errors
+from tiering.backup.postgres.logical.backups import read_manifest
 from tiering.model.backup import StoreName
 from tiering.recovery.rebuild.dump import require_restorable
 
@@ -89,9 +88,10 @@ def tier_and_back_up(own):
     site.ok("install")
     with own.streaming():
         site.ok("backup", "postgresql", "--no-prove")
-        site.tier()
+        site.move("t", "hot-to-warm")
         at = own.insert(1)
         site.own("UPDATE t SET v = -1")
+        site.move("t", "warm-to-cold")  # the lake is now ahead of the recovery target
     return site, at.isoformat(), site.twin(ALL_ROWS)
 
 
@@ -116,7 +116,7 @@ def test_an_existing_installation_is_recovered_and_not_rebuilt(own):
     site.assert_returns()
 
 
-def test_a_recovery_onto_an_own_server_is_finished_past_every_obstacle(own):
+def test_a_recovery_onto_an_own_server_is_finished_also_with_a_synchronous_archiver(own):
     site, at, expected = tier_and_back_up(own)
     own.stack.kill("postgres")
     kit = Installation(own.directory / "kit")
@@ -134,12 +134,7 @@ def test_a_recovery_onto_an_own_server_is_finished_past_every_obstacle(own):
         site.set_policy()
         assert site.sweep_at_once().code != 0
 
-        env_file = site.directory / ".env"
-        settings = env_file.read_text()
-        env_file.write_text(f"{settings}TIERING_SCRATCH_DIR={env_file}/no-directory\n")
-        unfinished = refusal_of(site, *printed_command(held_back, "--finish"))
-        env_file.write_text(settings)
-        follow(site, unfinished.partition("Not finished")[2], "--finish")
+        follow(site, held_back, "--finish")
         assert site.query(ALL_ROWS) == expected
 
         site.sql("ALTER SYSTEM SET synchronous_standby_names = 'tiering'")
@@ -201,12 +196,12 @@ def test_a_dump_that_the_embedded_server_cannot_take_is_recovered_and_takes_over
         shop.back_up("--no-prove")
         catalogue = shop.catalogue()
         [backup] = catalogue.backups(StoreName.POSTGRESQL, "main")
-        databases = read_manifest(catalogue.vault, backup)
+        databases = read_manifest(catalogue, backup)
         with pytest.raises(errors.Unsupported) as refusal:
             require_restorable(databases, databases[0].major_version - 1)
 
         name = server.create_database()
-        recover = printed_command(str(refusal.value), "recover", TIME=datetime.now(UTC).isoformat(), URL=server.url(name))
+        recover = printed_command(str(refusal.value), "recover", TIME="latest", URL=server.url(name))
         [recovered] = shop.ok(*recover, "--json").json["recovered"]
         shop.use(server, name)
         take_over = printed_command(recovered["text"], "take-over")

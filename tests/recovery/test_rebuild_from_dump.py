@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tests.hints.following import printed_command, refusal_of
 from tests.runbooks.lost import new_directory
 from tests.support.setups.installation import days_ago
 from tests.support.setups.rented_postgres import RentedShop, rented_server
@@ -33,7 +34,8 @@ def test_two_databases_return_with_every_tier_once_their_server_is_gone(fresh_se
         del journal["details"]["postgresql"]
         journal_file.write_text(json.dumps(journal))
 
-        result = rebuilt.ok("rebuild", "--no-start", "--json").json
+        resume = printed_command(refusal_of(rebuilt, "stack", "up"), "rebuild", "--to", "latest")
+        result = rebuilt.ok(*resume, "--no-start", "--json").json
 
         assert result["backups"].keys() == {"postgresql", "lake"}
         assert rebuilt.orders() == orders

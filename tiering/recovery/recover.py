@@ -370,7 +370,8 @@ def _finish_recovery(
         if is_braked:
             return RecoveryOutcome(results, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
         if any(result.is_good and result.store in return_to_service.RECONCILED_STORES for result in results):
-            return RecoveryOutcome(results, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",))
+            note = f"If these stores replace the configured ones, finish the recovery. If they disagree, {HELD_BACK}."
+            return RecoveryOutcome(results, notes=(note,))
         return RecoveryOutcome(results)
 
     try:

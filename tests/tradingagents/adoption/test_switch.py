@@ -6,7 +6,9 @@ from datetime import datetime
 
 import pytest
 
+from tests.hints.following import printed_commands, refusal_of
 from tests.support.setups.adoption import Adoption, assert_migrated, quiet
+from tests.support.setups.installation import Installation
 from tests.support.setups.platform_database import LATE
 from tiering.errors import PermanentError
 from tiering.stores.postgres.connection import execute, fetch
@@ -61,6 +63,26 @@ def test_newer_rows_survive_after_the_switchover(adoption: Adoption) -> None:
         undo_switchover(stores, platform)
     ops.copy(stores, platform, quiet)
     assert _newest_close(adoption) == 10.5, "the platform is authoritative again"
+
+
+def test_a_restarted_platform_is_switched_again_as_the_refusal_says(adoption, tmp_path) -> None:
+    site = Installation.configured(adoption.settings, tmp_path)
+    file = tmp_path / "platform.env"
+    url = adoption.settings.hot_mongo_url.get_secret_value()
+    file.write_text(f"MONGODB_CONNECTION_STRING={url}\nMONGODB_DATABASE={adoption.other}\n")
+    site.ok("adopt", "switch", file)
+    site.sql("UPDATE hot.index_bars SET close = 99")
+    adoption.database.add_bar("600519", "2025-12-21", "baostock", LATE)
+    adoption.expected.bars["600519", "1d", "2025-12-21", "baostock"] = ("10.50000000", "2000", "21000.00")
+    adoption.expected.counts["index_bars"] += 1
+
+    of_copy, of_switch = (" ".join(refusal_of(site, "adopt", name, file).split()) for name in ("copy", "switch"))
+    assert all("overwrites the rows that were changed here" in hint for hint in (of_copy, of_switch))
+    back, switch_again = printed_commands(of_switch, PLATFORM=file)
+    assert printed_commands(of_copy, PLATFORM=file) == [back]
+    site.ok(*back)
+    site.ok(*switch_again)
+    assert_migrated(adoption)
 
 
 def test_going_back_does_not_count_the_platforms_own_later_dates(adoption: Adoption) -> None:
