@@ -184,7 +184,8 @@ groups:
     annotations:
       summary: A store has lost most of its content between two backups.
       description: 'Restore the data, unless that was intended. Then run `tiering backups accept-loss {{ reReplaceAll "/.*"
-        "" $labels.store }}`: until then, the last good backup does not expire, except in pgBackRest.'
+        "" $labels.store }} --source {{ reReplaceAll "^[^/]*/" "" $labels.store }}`: until then, the last good backup does
+        not expire, except in pgBackRest.'
       runbook: docs/runbooks/alerts.md#sourceshrank
   - alert: TestRestoreOverdue
     expr: tiering_test_restore_overdue > 0

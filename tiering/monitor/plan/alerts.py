@@ -57,8 +57,9 @@ class AlertRule:
     repeat_seconds: float = 4 * HOUR
 
     def remedy_for(self, subject: str) -> str:
-        """Fill in the label of a series, such as `postgresql/main`. `{store}` is its part before the slash."""
-        return self.remedy.format(subject=subject, store=subject.partition("/")[0])
+        """Fill in the label of a series, such as `postgresql/main`. Its two parts are `{store}` and `{source}`."""
+        store, _, source = subject.partition("/")
+        return self.remedy.format(subject=subject, store=store, source=source)
 
 
 ALERTS = (
@@ -128,8 +129,8 @@ ALERTS = (
           "gap.", repeat_seconds=WEEK),
     AlertRule("SourceShrank", "source_losses", 0.0, 0, AlertSeverity.CRITICAL,
           "A store has lost most of its content between two backups.",
-          "Restore the data, unless that was intended. Then run `tiering backups accept-loss {store}`: until then, the "
-          "last good backup does not expire, except in pgBackRest.", repeat_seconds=DAY),
+          "Restore the data, unless that was intended. Then run `tiering backups accept-loss {store} --source {source}`"
+          ": until then, the last good backup does not expire, except in pgBackRest.", repeat_seconds=DAY),
     AlertRule("TestRestoreOverdue", "test_restore_overdue", 0.0, 1800, AlertSeverity.WARNING,
           "No recent backup has passed a test restore.",
           "Check the runs of the flow `test-restore` in Prefect, and that its schedule is on. "

@@ -46,7 +46,11 @@ def promql_expression(alert: AlertRule) -> str:
 def _remedy_template(alert: AlertRule) -> str:
     """Write `AlertRule.remedy_for` in the template language of Prometheus."""
     label = f"$labels.{METRICS_BY_NAME[alert.metric].of}"
-    return alert.remedy.format(subject="{{ " + label + " }}", store='{{ reReplaceAll "/.*" "" ' + label + " }}")
+    return alert.remedy.format(
+        subject="{{ " + label + " }}",
+        store='{{ reReplaceAll "/.*" "" ' + label + " }}",
+        source='{{ reReplaceAll "^[^/]*/" "" ' + label + " }}",
+    )
 
 
 # Rules that only Prometheus can have: one detects a dead monitor, and one always fires to test the notification path.
