@@ -383,23 +383,6 @@ def test_a_lost_lock_against_erasures_stops_the_writes(apps):
     assert "its lock was lost" in ran.err
 
 
-def test_a_kept_copy_is_used_again_until_an_erasure_whose_rows_need_no_parents(apps):
-    app = apps["personal"]
-    app.own("DELETE FROM people; DELETE FROM homes")
-    kept = app.site.list_scratch()
-    with app.site.compare("personal.people", app.backed_up_at):
-        assert app.site.list_scratch() == kept
-    killed_keeper = """import os, pathlib, sys, tiering.embedded
-with tiering.embedded.scratch_directory(pathlib.Path(sys.argv[1]), "tiering-scratch-kept-"): os._exit(0)"""
-    subprocess.run([sys.executable, "-c", killed_keeper, app.site.setting("scratch_dir")], check=True)
-    app.site.ok("erase", "--user", "person-one", "--reason", "a request")
-    assert not app.site.list_scratch()
-    assert "was erased after" in app.repair("people", "--keep-hours", 1).out
-    app.twin("DELETE FROM people WHERE home_id = 1; DELETE FROM homes WHERE id = 1")
-    assert app.repair("people").code == 0
-    app.assert_equals_twin()
-
-
 def test_a_repair_that_leaves_rows_out_names_the_option_that_writes_them(apps):
     app = apps["unwritten"]
     app.own("UPDATE entries SET amount = 0 WHERE id = 1")
@@ -445,4 +428,22 @@ def test_tables_that_are_too_large_for_one_transaction_fire_their_trigger_in_par
     for account in (1, 2):
         part = [*printed_options(hint, "--where"), f"id = {account}", *printed_options(hint, "--keep-hours"), 1]
         assert app.repair("accounts", "--fire", "greet", *part).code == 0
+    app.assert_equals_twin()
+
+
+# This test is the last, because its erasure forbids --keep-hours for the backup that all tests share.
+def test_a_kept_copy_is_used_again_until_an_erasure_whose_rows_need_no_parents(apps):
+    app = apps["personal"]
+    app.own("DELETE FROM people; DELETE FROM homes")
+    kept = app.site.list_scratch()
+    with app.site.compare("personal.people", app.backed_up_at):
+        assert app.site.list_scratch() == kept
+    killed_keeper = """import os, pathlib, sys, tiering.embedded
+with tiering.embedded.scratch_directory(pathlib.Path(sys.argv[1]), "tiering-scratch-kept-"): os._exit(0)"""
+    subprocess.run([sys.executable, "-c", killed_keeper, app.site.setting("scratch_dir")], check=True)
+    app.site.ok("erase", "--user", "person-one", "--reason", "a request")
+    assert not app.site.list_scratch()
+    assert "was erased after" in app.repair("people", "--keep-hours", 1).out
+    app.twin("DELETE FROM people WHERE home_id = 1; DELETE FROM homes WHERE id = 1")
+    assert app.repair("people").code == 0
     app.assert_equals_twin()
