@@ -61,7 +61,7 @@ class Command:
     """A command line in a text.
 
     Attributes:
-        is_instruction: the reader is told to run it, so it needs all its required arguments.
+        is_instruction: the text asks the reader to run it, so it needs all its required arguments.
     """
 
     text: Text

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -11,6 +13,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.faults.regions.pair import Documents, Rows, Writer, execute, open_pair
+from tests.hints.following import printed_command, refusal_of
 from tests.support.logins import make_logins_cheap
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.moto import Moto
@@ -101,6 +104,56 @@ def require_only_the_leader_writes(pair):
         writer.end()
     with closing(Rows(pair.stacks[pair.follower])) as rows, pytest.raises(psycopg2.errors.ReadOnlySqlTransaction):
         rows.write(0)
+
+
+def approve(site, words):
+    """Run a command, and then again with the approval that it asks for."""
+    refusal = " ".join(refusal_of(site, *words).split())
+    [approval] = re.findall(r"Add (--approve NAME --confirm '.*?')", refusal)
+    return site.ok(*words, *shlex.split(approval.replace("NAME", "Grace")))
+
+
+def start_writers(pair):
+    writers = [Writer(store(pair.stacks[pair.leader])) for store in (Rows, Documents)]
+    for writer in writers:
+        writer.await_writes(5)
+    return writers
+
+
+def assert_nothing_is_lost(pair, writers):
+    assert [writer.lost_in(pair.stacks[pair.leader]) for writer in writers] == [set(), set()]
+    require_only_the_leader_writes(pair)
+
+
+def interrupt_after_the_fence(pair):
+    """Press Ctrl-C in a switchover, and return its last message."""
+    messages = []
+
+    def report(text):
+        messages.append(text)
+        if text.startswith(f"{Step.FENCED}:"):
+            raise KeyboardInterrupt
+
+    operation = failover(pair, report)
+    plan = operation.plan()
+    with pytest.raises(KeyboardInterrupt):
+        run_switch(load_settings(pair.env), operation, plan, "Ada", plan.phrase)
+    return messages[-1]
+
+
+def test_an_interrupted_switchover_is_aborted(pair):
+    writers = start_writers(pair)
+    hint = interrupt_after_the_fence(pair)
+    approve(Installation(pair.env.parent), printed_command(hint, "--abort"))
+    assert_nothing_is_lost(pair, writers)
+
+
+def test_a_switchover_that_was_aborted_meanwhile_is_cleaned_up(pair):
+    writers = start_writers(pair)
+    with pytest.raises(errors.HeldError, match="it was aborted") as refusal:
+        run(pair, {f"{Step.DRAINED}:": lambda: abort(pair)})
+    approve(Installation(pair.env.parent), printed_command(str(refusal.value), "--abort"))
+    assert_nothing_is_lost(pair, writers)
 
 
 @pytest.fixture(scope="module")

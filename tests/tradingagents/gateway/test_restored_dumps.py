@@ -288,3 +288,63 @@ def test_originals_are_deleted_without_loss_after_the_recall_that_the_refusal_na
     follow(site, refusal_of(site, *delete), "recall")
     site.ok(*delete)
     assert world.same(contents) == 0, "equal to the twin, without a further recall"
+
+
+@pytest.mark.slow
+@ALL_DATASETS
+@pytest.mark.usefixtures("platform")
+def test_the_originals_replace_a_dump_whose_stubs_are_not_recorded(world, site):
+    site.ok("adopt", "copy")
+    world.trim(BARS)
+    documents = list(world.direct[BARS].find())
+    dumped_at = datetime.now(UTC)
+    world.same(lambda db: list(db[BARS].find(SHARE, sort=NEWEST)))
+    world.stop()
+    site.sql("TRUNCATE tiering.stub, tiering.trimmed_collection")  # 0.3.0 has recorded nothing
+    world.start()
+    wait_until(lambda: site.sql("TABLE tiering.stub"))
+    lose_server(world)
+    world.direct[BARS].insert_many(documents)
+
+    hint = refusal_of(site, "gateway", "rebuild", "--dumped-at", dumped_at)
+    assert "empty server" in hint
+    lose_server(world)
+    follow(site, hint, "restore", TIME=dumped_at.isoformat())
+    world.start()
+    assert world.same(contents) == 0
+
+
+@pytest.mark.slow
+@ALL_DATASETS
+@pytest.mark.usefixtures("platform")
+def test_a_restore_runs_once_the_databases_that_it_names_are_dropped(world, site):
+    site.ok("adopt", "copy")
+    world.trim(BARS)
+    world.stop()
+    for name in (APP, STATE):
+        hint = " ".join(refusal_of(site, "adopt", "restore").split())
+        assert f"drop the database {name}." in hint
+        assert "since the last round" in hint
+        world.server.drop_database(name)
+    site.ok("adopt", "restore")
+    world.start()
+    assert world.same(contents) == 0
+
+
+@pytest.mark.slow
+@ALL_DATASETS
+def test_a_restore_that_met_a_writer_is_repeated_without_the_collection(world, site, platform):
+    site.ok("adopt", "copy")
+    world.trim(BARS)
+    lose_server(world)
+
+    def write(_count, name):
+        if name == NAME:
+            world.direct[BARS].insert_one({"symbol": "stray"})
+
+    with pytest.raises(errors.VerificationError, match=f"{NAME}.*drop the collection, and run the restore again"):
+        adopt.restore(world.stores, platform, NOW, write)
+    world.direct[BARS].drop()
+    site.ok("adopt", "restore")
+    world.start()
+    assert world.same(contents) == 0
