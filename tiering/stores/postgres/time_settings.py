@@ -49,6 +49,8 @@ _USES_OF_SETTINGS = r"""
            EXISTS (SELECT FROM types WHERE typcategory IN ('C', 'D', 'R') OR typname ~ '^_(date|time)')"""
 _DATE_FROM_TEXT = re.compile(r":resulttype (1082|1114|1184) :resultcollid 0 :coerceformat")
 """Matches a cast through text to `date`, `timestamp` or `timestamptz` in a statement's tree."""
+_AT_ABBREVIATION = re.compile(r"zone[\s(]*'(?!UTC|GMT)[A-Z]{3,5}'", re.IGNORECASE)
+"""Matches `AT TIME ZONE 'CST'`. That is IMMUTABLE, yet PostgreSQL 18 looks the name up in the session's zone first."""
 
 
 def read_database_times(connection: Connection) -> TimeSettings:
@@ -132,7 +134,7 @@ def may_differ_in_psql(connection: Connection, select: str, settings: SqlSetting
     converts = has_stable_functions or "{COERCEVIAIO" in tree
     # The operations 3 and 4 are CURRENT_TIMESTAMP. Those from 9 on return names, such as CURRENT_USER.
     reads_wall_clock = re.search(r"{SQLVALUEFUNCTION :op [0125678] ", tree) is not None
-    if settings.has_other_zone and (reads_wall_clock or (has_instants and converts)):
+    if settings.has_other_zone and (reads_wall_clock or (has_instants and converts) or _AT_ABBREVIATION.search(select)):
         return True
     if not settings.database.prints_iso and has_dates and converts:
         return True
