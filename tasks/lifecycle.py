@@ -17,7 +17,7 @@ from tasks import report
 from tasks.options import EFFECT, PLAN
 from tasks.reconcile import reconcile_if_routine
 from tasks.stores import open_task_stores
-from tiering import context, deletion, lifecycle
+from tiering import context, corrections, lifecycle
 from tiering.lifecycle import integrity, space
 from tiering.lifecycle.plan import LateRows, MoveStep, StepFailed
 from tiering.lifecycle.plan import MoveGroup as MoveGroup
@@ -95,7 +95,7 @@ def defer_moves(plan: Plan) -> BudgetWait:
 def expire_tenants(dataset: str, now: datetime, moved_at: datetime, owner: str, dry_run: bool) -> TenantExpiry:
     """Delete the rows that are past their tenant's retention."""
     with open_task_stores() as stores:
-        expiry = deletion.expire_tenants(stores, dataset, now, moved_at, owner, dry_run=dry_run)
+        expiry = corrections.expire_tenants(stores, dataset, now, moved_at, owner, dry_run=dry_run)
     for warning in expiry.warnings:
         get_run_logger().warning("%s", warning)
     return expiry

@@ -11,13 +11,13 @@ from prefect import get_run_logger, task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
-from tiering import deletion
+from tiering import corrections
 from tiering.lifecycle import integrity, planning
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.deletion import UpdateStatement
-    from tiering.deletion.plan import Deleted
+    from tiering.corrections import UpdateStatement
+    from tiering.corrections.plan import Deleted
 
 
 def build_statement(
@@ -30,10 +30,10 @@ def build_statement(
     skipped_rows: str | None = None,
 ) -> UpdateStatement:
     """Build an `UpdateStatement` from a flow run's parameters; raise BadArgument if they are invalid."""
-    expressions = deletion.parse_assignments(dataset, assignments)
-    triggers = deletion.TriggerChoice(tuple(fire), tuple(suppress))
-    choice = deletion.SkippedRows(skipped_rows) if skipped_rows else None
-    return deletion.UpdateStatement(expressions, where, reason, triggers, choice)
+    expressions = corrections.parse_assignments(dataset, assignments)
+    triggers = corrections.TriggerChoice(tuple(fire), tuple(suppress))
+    choice = corrections.SkippedRows(skipped_rows) if skipped_rows else None
+    return corrections.UpdateStatement(expressions, where, reason, triggers, choice)
 
 
 @task(name="update rows", task_run_name="update {dataset}", **EFFECT)
@@ -45,11 +45,11 @@ def update_rows(
         target = planning.require_dataset(stores, dataset)
         if dry_run:
             integrity.warn_if_diverged(stores)
-            selected = deletion.select_update(stores, target, statement, now)
+            selected = corrections.select_update(stores, target, statement, now)
             get_run_logger().info("The SQL was evaluated with %s.", selected.search.settings.used)
             return selected.rows.summary()
-        return deletion.update_rows(
-            stores, deletion.select_update(stores, target, statement, now, rows_max), now, owner
+        return corrections.update_rows(
+            stores, corrections.select_update(stores, target, statement, now, rows_max), now, owner
         )
 
 

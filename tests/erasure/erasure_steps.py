@@ -1,6 +1,6 @@
 """The first steps of an erasure, so that a test can act before the next one."""
 
-from tests.deletion.notes import TODAY
+from tests.corrections.notes import TODAY
 from tiering.erasure import certificate, lake, rounds
 from tiering.erasure.effects import effects_of
 from tiering.erasure.identities import locate_people

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.deletion.notes import DOCUMENTS, HOT, TODAY, WARM
-from tests.deletion.tiered_notes import DUE, locked_document, saved_notes
+from tests.corrections.notes import DOCUMENTS, HOT, TODAY, WARM
+from tests.corrections.tiered_notes import DUE, locked_document, saved_notes
 from tests.erasure.erasure_steps import BegunErasure
 from tests.lifecycle.saved_stores import SavedStores
 from tiering import errors

@@ -5,8 +5,8 @@ from io import BytesIO
 
 import pytest
 
-from tests.deletion.notes import COLD, HOT, TABLE
-from tests.deletion.tiered_notes import saved_notes
+from tests.corrections.notes import COLD, HOT, TABLE
+from tests.corrections.tiered_notes import saved_notes
 from tests.erasure.erasure_steps import BegunErasure, request_for
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.setups.few_datasets import without_mongo

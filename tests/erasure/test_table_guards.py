@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 from psycopg2 import sql
 
-from tests.deletion.notes import HOT, TABLE, TODAY, WARM
-from tests.deletion.tiered_notes import DAMAGE_STAGE_TABLES, DUE, EVERYBODY, PEOPLE, WITHOUT_ANNA, saved_notes
+from tests.corrections.notes import HOT, TABLE, TODAY, WARM
+from tests.corrections.tiered_notes import DAMAGE_STAGE_TABLES, DUE, EVERYBODY, PEOPLE, WITHOUT_ANNA, saved_notes
 from tests.erasure.erasure_steps import BegunErasure, request_for
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.setups.few_datasets import without_mongo

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-PACKAGES = ("backup", "deletion", "erasure", "lifecycle", "onboarding", "recovery", "regions", "repair", "stores",
+PACKAGES = ("backup", "corrections", "erasure", "lifecycle", "onboarding", "recovery", "regions", "repair", "stores",
             "tradingagents")  # fmt: skip
 DESTROYING_CALL = re.compile(
     r"_?((delete|drop|destroy|erase|overwrite)(_\w+)?|remove_\w+|put_unit|update_unit|record_trash)|discard|unlink|rmtree"

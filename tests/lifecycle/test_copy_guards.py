@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.deletion.notes import TABLE, TODAY, time_of
+from tests.corrections.notes import TABLE, TODAY, time_of
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.file_dataset import POLICIES, InstalledFiles
 from tiering import errors

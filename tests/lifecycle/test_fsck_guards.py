@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.deletion.notes import COLD, DEFINITIONS, HOT, TABLE, TODAY
-from tests.deletion.tiered_notes import open_notes, saved_notes
+from tests.corrections.notes import COLD, DEFINITIONS, HOT, TABLE, TODAY
+from tests.corrections.tiered_notes import open_notes, saved_notes
 from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.integrity.anchors import write_anchor

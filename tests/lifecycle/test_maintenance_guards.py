@@ -4,8 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.deletion.notes import HOT, TABLE, TODAY, WARM
-from tests.deletion.tiered_notes import DUE, EVERYBODY, PEOPLE, saved_notes
+from tests.corrections.notes import HOT, TABLE, TODAY, WARM
+from tests.corrections.tiered_notes import DUE, EVERYBODY, PEOPLE, saved_notes
 from tests.erasure.erasure_steps import request_for
 from tiering import errors
 from tiering.erasure.certificate import open_erasure

@@ -4,12 +4,12 @@ from datetime import timedelta
 
 import pytest
 
-from tests.deletion.delete_steps import select_anna
-from tests.deletion.notes import COLD, DEFINITIONS, HOT, TABLE
-from tests.deletion.tiered_notes import open_notes
+from tests.corrections.delete_steps import select_anna
+from tests.corrections.notes import COLD, DEFINITIONS, HOT, TABLE
+from tests.corrections.tiered_notes import open_notes
 from tests.support.setups.few_datasets import without_mongo
 from tiering import errors
-from tiering.deletion.api import require_unprotected
+from tiering.corrections.api import require_unprotected
 from tiering.erasure.plan import DataSubject
 from tiering.erasure.rounds import plan_erasure
 from tiering.lifecycle.maintenance import convert, discard

@@ -9,8 +9,8 @@ from contextlib import closing, contextmanager
 import psycopg2
 import pytest
 
-from tests.deletion.notes import DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
-from tests.deletion.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
+from tests.corrections.notes import DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
+from tests.corrections.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
 from tests.hints.following import follow, refusal_of
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.growth import calls

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.deletion.notes import DATASETS, DEFINITIONS, DOCUMENTS, HOT, TABLE, TODAY, WARM
-from tests.deletion.tiered_notes import COLUMNS, CORRECTED, DUE, EVERYBODY, PEOPLE, open_notes, saved_notes
+from tests.corrections.notes import DATASETS, DEFINITIONS, DOCUMENTS, HOT, TABLE, TODAY, WARM
+from tests.corrections.tiered_notes import COLUMNS, CORRECTED, DUE, EVERYBODY, PEOPLE, open_notes, saved_notes
 from tests.erasure.erasure_steps import request_for
 from tests.lifecycle.saved_stores import SavedStores
 from tiering import errors

@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from tests.deletion.orders import list_commands
+from tests.corrections.orders import list_commands
 from tests.history.kill import count_changes, run_killed, run_overtaken
 from tests.history.model import Violation
 from tests.history.world import time_of

@@ -27,7 +27,7 @@ from tiering.access.read.read_log import reading_as
 from tiering.access.read.results import Correlation
 from tiering.access.read.tickets import Ticket, TicketState, TicketStatus
 from tiering.access.write.through import Written
-from tiering.deletion.plan import Deleted
+from tiering.corrections.plan import Deleted
 
 __all__ = [
     "ANALYSIS", "INFERENCE", "LATEST", "NEWS", "OHLCV", "PREFS", "PRICE", "QUOTE", "SENTIMENT", "SESSION", "SIGNALS",

@@ -47,7 +47,7 @@ from tiering.access.read.tickets import Ticket, TicketStatus
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.access.write.deleting import Deleter
 from tiering.access.write.through import Written
-from tiering.deletion.plan import Deleted
+from tiering.corrections.plan import Deleted
 from tiering.model import Tier
 from tiering.model.document_time import instant_of
 from tiering.model.table_time import on_clock, time_axis, time_of

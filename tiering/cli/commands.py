@@ -63,10 +63,10 @@ SECTIONS = {
         "objects": "lifecycle.lake:objects_app",
     },
     "Change, delete and retain data": {
-        "update": "deletion:update",
-        "delete": "deletion:delete",
+        "update": "corrections:update",
+        "delete": "corrections:delete",
         "erase": "erasure:erase",
-        "discard": "deletion:discard",
+        "discard": "corrections:discard",
         "hold": "lifecycle.holds:hold_app",
     },
     "Follow your migrations": {

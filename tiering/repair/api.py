@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from tiering import errors
-from tiering.deletion import read_tenant_due_test
+from tiering.corrections import read_tenant_due_test
 from tiering.lifecycle import Operation, begin_operation
 from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.definitions import require_definition

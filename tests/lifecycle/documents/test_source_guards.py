@@ -5,8 +5,8 @@ from contextlib import closing
 import bson
 import pytest
 
-from tests.deletion.notes import DOCUMENTS, HOT, WARM, time_of
-from tests.deletion.tiered_notes import PEOPLE, locked_document, saved_notes
+from tests.corrections.notes import DOCUMENTS, HOT, WARM, time_of
+from tests.corrections.tiered_notes import PEOPLE, locked_document, saved_notes
 from tests.lifecycle.saved_stores import SavedStores
 from tiering import errors
 from tiering.lifecycle.documents import collections, merge, retire

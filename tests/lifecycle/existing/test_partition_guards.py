@@ -7,8 +7,8 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.deletion.notes import HOT, TABLE, TODAY, WARM, time_of
-from tests.deletion.tiered_notes import COLUMNS, DUE, open_notes
+from tests.corrections.notes import HOT, TABLE, TODAY, WARM, time_of
+from tests.corrections.tiered_notes import COLUMNS, DUE, open_notes
 from tests.support.servers.timescale import Timescale, find_missing_program
 from tests.support.setups.few_datasets import without_mongo
 from tiering import errors

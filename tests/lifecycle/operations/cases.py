@@ -7,14 +7,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 
-from tests.deletion.notes import COLD, DOCUMENTS, HOT, OLDER, TABLE, TODAY, WARM, time_of, unit_of
-from tests.deletion.tiered_notes import DUE, PEOPLE
+from tests.corrections.notes import COLD, DOCUMENTS, HOT, OLDER, TABLE, TODAY, WARM, time_of, unit_of
+from tests.corrections.tiered_notes import DUE, PEOPLE
 from tests.erasure.erasure_steps import request_for
 from tests.lifecycle.operations.sites import AGES
 from tests.support.setups.gateway import APP, BARS, NOW
 from tiering import errors
-from tiering.deletion.undo import list_deletes, undo_deletes
-from tiering.deletion.updates.undo import list_updates, undo_update
+from tiering.corrections.undo import list_deletes, undo_deletes
+from tiering.corrections.updates.undo import list_updates, undo_update
 from tiering.erasure.api import finish_regions, reapply_erasures
 from tiering.lifecycle import Operation
 from tiering.lifecycle.compliance.compliance_records import add_compliance_records

@@ -7,8 +7,8 @@ from copy import copy
 from dotenv import set_key
 from pyiceberg import catalog
 
-from tests.deletion.notes import COLD, DEFINITIONS, DOCUMENTS, HOT, OLDER, POLICY, TABLE, TODAY, WARM, time_of
-from tests.deletion.tiered_notes import PEOPLE, TieredNotes
+from tests.corrections.notes import COLD, DEFINITIONS, DOCUMENTS, HOT, OLDER, POLICY, TABLE, TODAY, WARM, time_of
+from tests.corrections.tiered_notes import PEOPLE, TieredNotes
 from tests.support.setups.installation import Installation
 from tiering.context import open_current_stores
 from tiering.query.api import query

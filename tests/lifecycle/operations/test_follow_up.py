@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.deletion.notes import COLD, OLDER, TABLE, TODAY
-from tests.deletion.tiered_notes import TieredNotes
+from tests.corrections.notes import COLD, OLDER, TABLE, TODAY
+from tests.corrections.tiered_notes import TieredNotes
 from tests.erasure.erasure_steps import BegunErasure
 from tests.lifecycle.operations.cases import DELETE_BERT, correct_a_cold_row
 from tests.lifecycle.operations.sites import NotesSite

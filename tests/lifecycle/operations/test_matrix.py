@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.deletion.notes import HOT, TABLE, TODAY
-from tests.deletion.tiered_notes import COLUMNS, TieredNotes, open_notes
+from tests.corrections.notes import HOT, TABLE, TODAY
+from tests.corrections.tiered_notes import COLUMNS, TieredNotes, open_notes
 from tests.erasure.erasure_steps import request_for
 from tests.lifecycle.operations.cases import CASES, COPY, DIVERGENCE, ERASURE, HOLD, diverge
 from tests.lifecycle.operations.sites import VISITS, NotesSite, PlatformSite

@@ -29,11 +29,11 @@ from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
 from tiering.stores.bson.versions import is_conflict
 
 if TYPE_CHECKING:
-    from tiering import deletion, query
+    from tiering import corrections, query
     from tiering.lifecycle import documents as lifecycle_documents
     from tiering.stores.opening import Stores
 else:
-    deletion = extras.COLD.module("tiering.deletion", "raw_id")
+    deletion = extras.COLD.module("tiering.corrections", "raw_id")
     lifecycle_documents = extras.COLD.module("tiering.lifecycle.documents", "ConflictFinder")
     query = extras.COLD.module("tiering.query", "read_lake_documents")
 
@@ -279,7 +279,7 @@ class DocumentReader:
 
 def _count_open_conflicts(stores: Stores, read: _DocumentRead) -> int:
     finder = lifecycle_documents.ConflictFinder(stores, read.dataset, [(read.request.begin, read.request.end)])
-    return len(finder.conflicting_keys(list(map(deletion.raw_id, read.corrected.values()))))
+    return len(finder.conflicting_keys(list(map(corrections.raw_id, read.corrected.values()))))
 
 
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:

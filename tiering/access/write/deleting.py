@@ -1,4 +1,4 @@
-"""Implement `Access.delete`: find the matching keys with a read, then run `tiering.deletion` in a thread."""
+"""Implement `Access.delete`: find the matching keys with a read, then run `tiering.corrections` in a thread."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.access import extras
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
-from tiering.deletion.plan import Deleted, SelectedKeys, Span, table_time
+from tiering.corrections.plan import Deleted, SelectedKeys, Span, table_time
 from tiering.model import Dataset, Form
 from tiering.model.document_time import instant_of
 from tiering.model.table_time import has_wall_clock, on_clock, time_of
@@ -22,12 +22,12 @@ from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.postgres.copy_text import encode_rows
 
 if TYPE_CHECKING:
-    from tiering import deletion
-    from tiering.deletion import api
+    from tiering import corrections
+    from tiering.corrections import api
     from tiering.stores.opening import Stores
 else:
-    api = extras.LIFECYCLE.module("tiering.deletion.api")
-    deletion = extras.LIFECYCLE.module("tiering.deletion", "raw_id")
+    api = extras.LIFECYCLE.module("tiering.corrections.api")
+    deletion = extras.LIFECYCLE.module("tiering.corrections", "raw_id")
 
 
 log = logging.getLogger(__name__)
@@ -125,7 +125,7 @@ class Deleter:
             end = end.replace(tzinfo=None)
         rows = await self._read(dataset.name, begin, end, where=where, columns=(*key, time), budget=seconds)
         if is_documents:
-            return ((deletion.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
+            return ((corrections.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
         if dataset.time_format.is_key and (begin, end) != (EARLIEST, LATEST):
             # An undated key can sort into the range, but that says nothing about its row's age.
             rows = [row for row in rows if time_of(dataset, row[time])]

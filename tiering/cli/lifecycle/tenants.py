@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def run_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
     """Apply a dataset's `tenant_retention`."""
-    from tiering.deletion import expire_tenants
+    from tiering.corrections import expire_tenants
 
     with output.progress(f"expire tenants of {dataset}"):
         return expire_tenants(stores, dataset, now, now, actor())
@@ -34,7 +34,7 @@ def preview_expiries(stores: Stores, datasets: Sequence[Dataset], now: datetime)
 
 def preview_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
     """Count what a dataset's `tenant_retention` would delete."""
-    from tiering.deletion import expire_tenants
+    from tiering.corrections import expire_tenants
 
     return expire_tenants(stores, dataset, now, now, actor(), dry_run=True)
 

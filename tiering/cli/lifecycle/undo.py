@@ -82,7 +82,7 @@ def undo(
         tiering undo orders --expired --dry-run
         tiering undo --delete 4711
     """
-    from tiering.deletion import UndoSelection, preview_undo, undo_selected
+    from tiering.corrections import UndoSelection, preview_undo, undo_selected
 
     now = parse_time_option(at)
     since_at = None if since is None else parse_time_option(since, "--since")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from tiering import errors
-from tiering.deletion import repeat_delete, repeat_update
+from tiering.corrections import repeat_delete, repeat_update
 from tiering.model import Form, Transition
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.reconciliation import unreported_audit_rows

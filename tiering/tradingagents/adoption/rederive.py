@@ -13,9 +13,9 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from tiering.deletion import DocumentCondition
-from tiering.deletion import api as deletion
-from tiering.deletion.plan import Deleted, SelectedKeys, Span
+from tiering.corrections import DocumentCondition
+from tiering.corrections import api as corrections
+from tiering.corrections.plan import Deleted, SelectedKeys, Span
 from tiering.errors import HeldError
 from tiering.ingest import NOT_SAME, read_digests
 from tiering.lifecycle import Operation, begin_operation
@@ -81,8 +81,8 @@ def rederive_rows(
                 find = partial(_find_rows, stores, dataset, rows)
             else:
                 continue
-            selection = deletion.select_rows(stores, dataset, find)
-            deleted.append(selection.summary() if is_dry else deletion.delete(stores, selection, now, actor, REASON))
+            selection = corrections.select_rows(stores, dataset, find)
+            deleted.append(selection.summary() if is_dry else corrections.delete(stores, selection, now, actor, REASON))
     return comparisons, [result for result in deleted if result.row_count]
 
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from tiering import errors
 from tiering.backup import Catalogue, parse_start_time
-from tiering.deletion import api as deletion
-from tiering.deletion.plan import Span
+from tiering.corrections import api as corrections
+from tiering.corrections.plan import Span
 from tiering.lifecycle.integrity import find_divergences
 from tiering.model.backup import CLOCK_AHEAD_MAX, StoreName
 from tiering.policy.spans import EPOCH
@@ -54,7 +54,7 @@ def expire_superseded(store: Originals, server: SourceServer, span: Span, now: d
 
     A version is deleted only if it was superseded before every backup, and no stub refers to it.
 
-    The caller holds `Lock.ADOPT`, so no trim creates a stub meanwhile. Raises like `deletion.delete`.
+    The caller holds `Lock.ADOPT`, so no trim creates a stub meanwhile. Raises like `corrections.delete`.
     """
     stores = store.stores
     dataset = store.dataset
@@ -74,13 +74,13 @@ def expire_superseded(store: Originals, server: SourceServer, span: Span, now: d
     if not keys:
         return 0
 
-    selection = deletion.select_rows(stores, dataset, lambda _: keys)
-    deletion.require_unprotected(stores, selection, now)
+    selection = corrections.select_rows(stores, dataset, lambda _: keys)
+    corrections.require_unprotected(stores, selection, now)
 
     # Record the horizon before deleting. After a crash in between, a restore to an earlier time is refused instead of
     # silently lacking versions.
     ledger.put_value(stores, ledger.ALL, _EXPIRED_UNTIL, max(horizon, _expired_until(store) or horizon).isoformat())
-    return deletion.delete(stores, selection, now, "adopt", "superseded versions").row_count
+    return corrections.delete(stores, selection, now, "adopt", "superseded versions").row_count
 
 
 def require_unexpired(store: Originals, at: datetime) -> None:

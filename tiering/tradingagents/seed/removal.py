@@ -16,9 +16,9 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering import errors
-from tiering.deletion import api as deletion
-from tiering.deletion import build_condition, row_hash
-from tiering.deletion.plan import SelectedKeys, Span
+from tiering.corrections import api as corrections
+from tiering.corrections import build_condition, row_hash
+from tiering.corrections.plan import SelectedKeys, Span
 from tiering.lifecycle import Operation, begin_operation, lock_dataset_holds
 from tiering.lifecycle import api as lifecycle
 from tiering.model import Dataset, Form
@@ -108,8 +108,8 @@ def _remove_tiered_rows(
             if span is None or (bounds and bounds[0] < span[1] and span[0] < bounds[1]):
                 yield from build_condition(stores, dataset, text, now).find_keys(bounds)
 
-    selection = deletion.select_rows(stores, dataset, find_keys)
-    return deletion.delete(stores, selection, now, actor, "seed --remove").row_count
+    selection = corrections.select_rows(stores, dataset, find_keys)
+    return corrections.delete(stores, selection, now, actor, "seed --remove").row_count
 
 
 def _unit_conditions(stores: Stores, dataset: Dataset, record: SeedRecord) -> Iterator[_Condition]:

@@ -1,0 +1,302 @@
+"""Delete the rows that a query selects, unit by unit.
+
+The query finds the keys once, and only those are deleted. A row may be corrected between the query and its deletion,
+so the rows that can change are hashed, the query is repeated for them, and a row is deleted only while it has that
+hash. Units in which something changed are queried again in another round.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cache, partial
+
+from tiering import errors
+from tiering.corrections import plan
+from tiering.corrections.children import delete_children, require_whole_family
+from tiering.corrections.condition import DeleteCondition
+from tiering.corrections.plan import Deleted, KeyFinder
+from tiering.corrections.request import DeleteRequest, DeleteSelection, is_same_copy
+from tiering.corrections.unfinished import close_deletes, running_delete
+from tiering.corrections.unit import delete_from_unit, deletion_effects_of
+from tiering.hooks.loader import load_platform
+from tiering.lifecycle import Operation, begin_operation, invalidate_cache, kind_of, read_holds
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.lake import require_all_readable
+from tiering.lifecycle.plan import has_deleted_rows
+from tiering.lifecycle.schema import record_layout
+from tiering.model import Dataset, Tier, Unit
+from tiering.model.text import format_time, plural
+from tiering.policy.spans import EARLIEST, LATEST, add_span
+from tiering.stores.ledger import takeover
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+
+ROUNDS = 8
+"""The maximum number of attempts to delete from a unit whose rows keep changing or moving."""
+
+KeysByUnit = Mapping[Unit, set[bytes]]
+
+
+@dataclass(frozen=True, slots=True)
+class SelectedRows:
+    """The rows that a delete has selected.
+
+    Attributes:
+        known: the units that existed when the rows were selected, in order.
+        homes: the ledger's units from before the query, by their start.
+        span: a time range that contains all selected rows.
+        recheck: whether each of a unit's keys has a row that can change, and it still satisfies the condition. If so,
+            `find` is not repeated.
+        had_late_rows: a selected row may have hidden a stored one, which shows again if it is deleted meanwhile.
+        identity: the condition as text. With it, a delete that stops halfway is reported until one with the same
+            identity finishes. It is empty for Tiering's own deletes, which their next run continues.
+    """
+
+    dataset: Dataset
+    find: KeyFinder
+    keys: KeysByUnit
+    known: Sequence[Unit]
+    homes: Mapping[datetime, UnitRecord]
+    span: plan.Span
+    recheck: Callable[[Unit, Set[bytes]], bool] | None = None
+    had_late_rows: bool = False
+    identity: str = ""
+
+    def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
+        """Summarise the selected rows per unit, or the deleted rows if their `counts` are given."""
+        counts = {unit: len(keys) for unit, keys in self.keys.items()} if counts is None else counts
+        return plan.summarize_counts(
+            self.dataset.name, counts, {begin: record.tier for begin, record in self.homes.items()}
+        )
+
+
+def require_deletable(dataset: Dataset) -> None:
+    """Raise BadArgument unless a dataset is a table or collection that moves between tiers."""
+    if not kind_of(dataset).has_rows:
+        raise errors.BadArgument(
+            "delete from",
+            dataset.name,
+            "this is a dataset of files, and the command deletes only rows and documents",
+            "Delete the files directly in their bucket.",
+        )
+    if dataset.is_tiered and dataset.parent:
+        cause = (
+            "this is a child table, whose rows Tiering deletes only together with their parent row in "
+            f"{dataset.root.name}"
+        )
+        hint = f"To keep the parent row, run `tiering untier {dataset.root.name}`, delete the child rows with SQL, "
+        hint += f"and then run `tiering untier {dataset.root.name} --resume-tiering`."
+        hint += (
+            f" If some rows cannot be moved back, drop them with `tiering withheld {dataset.name} --where CONDITION "
+            "--drop`."
+        )
+        raise errors.BadArgument("delete from", dataset.name, cause, hint)
+    if not dataset.is_tiered:
+        where = deletion_effects_of(dataset).describe_direct_delete(dataset)
+        cause = f"this dataset does not move between tiers (state: {dataset.state})"
+        raise errors.BadArgument(
+            "delete from", dataset.name, cause, f"Delete directly from {where}. All rows of the dataset are there."
+        )
+
+
+def select_rows(
+    stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)
+) -> SelectedRows:
+    """Find the rows to delete, which are known to be in `span`. Read-only. Raises DocumentConflict."""
+    require_deletable(dataset)
+    selection = find_rows(stores, dataset, find, span)
+    keys = selection.keys
+    deletion_effects_of(dataset).require_no_conflict(
+        stores, dataset, (key for unit in keys for key in keys[unit]), span
+    )
+    if dataset.children:
+        require_whole_family(stores, dataset, keys)
+    return selection
+
+
+def select_matching_rows(condition: DeleteCondition, rows_max: int | None = None) -> SelectedRows:
+    """Like `select_rows`, for a SQL condition. Raises TooManyRows as soon as it has found more than `rows_max`."""
+    selection = select_rows(condition.stores, condition.dataset, partial(condition.find_keys, rows_max=rows_max))
+    # A later round only keeps keys that were selected here, so rows that are inserted meanwhile must not stop it.
+    return replace(selection, find=condition.find_keys, identity=condition.text.strip())
+
+
+def find_rows(stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)) -> SelectedRows:
+    """Find rows, and assign them to their units. Read-only."""
+    require_definition(stores, dataset)
+    records = _read_unit_records(stores, dataset)
+    bounds = deletion_effects_of(dataset).hot_bounds(stores, dataset)
+    bounds |= {begin: record.unit.end for begin, record in records.items()}
+    known_units = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
+    keys = plan.group_by_unit(dataset, known_units, find(None))
+    return SelectedRows(dataset, find, keys, known_units, records, span)
+
+
+def _read_unit_records(stores: Stores, dataset: Dataset) -> dict[datetime, UnitRecord]:
+    return {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
+
+
+def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime, action: str = "delete") -> None:
+    """Refuse a delete, or an "update", of which any part is forbidden. Read-only.
+
+    Raises:
+        HeldError: a selected row is under a legal hold, or is the only copy of a trimmed document.
+        ObjectLocked: a selected row's unit is under object lock.
+    """
+    name = selection.dataset.name
+    operation = "delete from" if action == "delete" else action
+    remedy = f"Nothing was {action}d. Leave those rows out of the condition, or"
+    holds = read_holds(stores, selection.dataset)
+    if held_units := sorted(unit for unit in selection.keys if holds.reason_for(unit)):
+        cause = f"{_describe_units(held_units)} under legal hold: {holds.reason_for(held_units[0])}"
+        lift = "find the hold with `tiering hold list`, and lift it with `tiering hold lift HOLD --reason REASON`."
+        raise errors.HeldError(operation, name, cause, f"{remedy} {lift}")
+    load_platform().require_deletable_rows(stores, selection.dataset, selection.keys, now)
+    cold = list_cold_records(selection.keys, selection.homes)
+    if cold and (selection.dataset.lock or stores.objects.is_lockable()):
+        locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}
+        if locked_units := {unit: until for unit, until in locks.items() if until and until > now}:
+            until = max(locked_units.values())
+            cause = f"{_describe_units(sorted(locked_units))} under object lock until {format_time(until)}"
+            hint = f"{remedy} {action} them when the lock has ended."
+            raise errors.ObjectLocked(operation, name, cause, hint, until=until)
+
+
+def list_cold_records(units: Collection[Unit], records: Mapping[datetime, UnitRecord]) -> list[UnitRecord]:
+    """List the ledger records of the given units, keeping only units in the cold tier."""
+    return [record for unit in units if (record := records.get(unit.begin)) and record.tier is Tier.COLD]
+
+
+def _describe_units(units: Sequence[Unit]) -> str:
+    first_name = plan.unit_name(units[0])
+    return f"{first_name} and {plural(len(units) - 1, 'more time range')} are" if len(units) > 1 else f"{first_name} is"
+
+
+def delete(
+    stores: Stores,
+    selection: SelectedRows,
+    now: datetime,
+    actor: str,
+    reason: str = "",
+    progress: Callable[[str], None] = lambda _: None,
+    details: MoveDetails | None = None,
+) -> Deleted:
+    """Delete the selected rows that still satisfy the condition. Can be killed at any time, and selected again.
+
+    Their children go too. `details` are added to the moves; with a `delete_number`, they continue that delete.
+
+    Raises:
+        HeldError, ObjectLocked: as for `require_unprotected`. Nothing was deleted.
+        NotReconciled: the stores diverge after a restore or failover. Nothing was deleted.
+        InDeepArchive: a unit must be restored first; the restore has been requested. Nothing was deleted.
+        CommitConflict, LeaseHeld: rows kept changing, or another run kept a unit. Other units may be done.
+    """
+    dataset = selection.dataset
+    with begin_operation(stores, Operation.DELETE, actor, [dataset]):
+        require_unprotected(stores, selection, now)
+        require_all_readable(stores, list_cold_records(selection.keys, selection.homes), now)
+        for member in dataset.family:
+            lifecycle.finish_interrupted_moves(stores, member, now, actor)
+        if not selection.keys:
+            if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
+                invalidate_cache(stores)  # an earlier delete may have been killed just before it did
+            if selection.identity:
+                with stores.warm.transaction("delete from", dataset.name) as connection:
+                    close_deletes(connection, dataset, selection.identity)
+            return selection.summary()
+        read_layout = cache(partial(record_layout, stores, actor=actor))
+        for member in dataset.family:
+            deletion_effects_of(member).prepare(stores, member, read_layout)
+        details = details or MoveDetails()
+        number = details.delete_number or draw_delete_number(stores)
+        request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout, details)
+        with running_delete(stores, dataset, number, selection.identity):
+            counts = _delete_in_rounds(request, selection, progress)
+            with stores.warm.transaction("delete from", dataset.name) as connection:
+                summary = {"delete": request.number, "rows": counts.total(), "reason": reason}
+                append_audit(connection, actor, "delete-done", dataset.name, None, summary)
+                close_deletes(connection, dataset, selection.identity)
+    result = selection.summary(counts)
+    until = add_span(now, stores.policies.undo_window)
+    return replace(result, number=request.number, undo_until=until) if result.row_count else result
+
+
+def draw_delete_number(stores: Stores) -> int:
+    """Return a number that no delete has had."""
+    with stores.warm.transaction("number", "a delete") as connection:
+        return takeover.new_move_id(connection)
+
+
+def _delete_in_rounds(
+    request: DeleteRequest, selection: SelectedRows, progress: Callable[[str], None]
+) -> Counter[Unit]:
+    counts = Counter[Unit]()
+    pending_keys = selection.keys
+    for number in range(ROUNDS + 1):
+        targets = _snapshot_targets(request, selection, pending_keys, is_first=not number)
+        if not targets or number == ROUNDS:
+            break
+        deletion_effects_of(request.dataset).hide_older_versions(request.stores, request.dataset, targets)
+        unfinished_keys = {}
+        for target in targets:
+            count = 0
+            if delete_children(request, target, selection.span):
+                count, _ = delete_from_unit(request, target)
+            counts[target.unit] += count
+            if count < len(target.keys):
+                unfinished_keys[target.unit] = set(target.keys)
+            if not number:
+                progress(plan.unit_name(target.unit))
+        pending_keys = unfinished_keys
+    if targets:
+        cause = (
+            f"{_describe_units([target.unit for target in targets])} changing faster than the selected rows can be "
+            "deleted"
+        )
+        hint = (
+            f"This command has already deleted {plural(counts.total(), 'other row')}, as delete {request.number}. "
+            "Stop the program that writes to these rows, and run the command again."
+        )
+        raise errors.CommitConflict("delete from", request.dataset.name, cause, hint)
+    return counts
+
+
+def _snapshot_targets(
+    request: DeleteRequest, selection: SelectedRows, pending_keys: KeysByUnit, *, is_first: bool
+) -> list[DeleteSelection]:
+    """Record the current state of the rows still to delete, and keep the rows that satisfy the condition.
+
+    The newest unit comes first, because its rows are the most likely to change.
+    """
+    stores = request.stores
+    dataset = request.dataset
+    records = _read_unit_records(stores, dataset)
+    versions = deletion_effects_of(dataset).hash_row_versions
+    targets = [
+        DeleteSelection(unit, keys, records.get(unit.begin), versions(request, unit, keys))
+        for unit, keys in sorted(pending_keys.items(), reverse=True)
+    ]
+    changed_units = set()
+    for target in targets:
+        has_same_home = is_first and is_same_copy(target.home, selection.homes.get(target.unit.begin))
+        if not (has_same_home and _is_still_selected(selection, target)):
+            changed_units.add(target.unit)
+    if changed_units:
+        matching_keys = plan.group_by_unit(dataset, selection.known, selection.find(plan.span_of(changed_units)))
+        for position, target in enumerate(targets):
+            if target.unit in changed_units:
+                targets[position] = replace(target, keys=target.keys & matching_keys.get(target.unit, set()))
+    return [target for target in targets if target.keys]
+
+
+def _is_still_selected(selection: SelectedRows, target: DeleteSelection) -> bool:
+    """Return whether the rows of a unit that has not moved are known to satisfy the condition, without a query."""
+    if not (target.versions or selection.had_late_rows):
+        return True
+    return selection.recheck is not None and selection.recheck(target.unit, target.keys)

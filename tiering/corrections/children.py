@@ -1,0 +1,146 @@
+"""Delete the moved rows of child tables, before their parent rows are deleted.
+
+A child row is selected only through its parent. Deleting children first lets an interrupted delete find the remaining
+rows again.
+
+Children that are still in the application's tables are deleted in the same statement as their parents
+(stores/postgres.py). This module only records their trash entry.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Set
+from dataclasses import replace
+
+from tiering import errors
+from tiering.corrections import plan
+from tiering.corrections.condition import encode_keys, key_expressions, number_duplicates, span_condition
+from tiering.corrections.request import DeleteRequest, DeleteSelection, is_same_copy
+from tiering.corrections.tables import open_unit_rows
+from tiering.corrections.unit import delete_from_unit, deletion_effects_of
+from tiering.lifecycle.schema import find_dropped_relative
+from tiering.model import Dataset, Unit
+from tiering.policy.spans import overlaps_any
+from tiering.query import QueryOptions, quote_identifier
+from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.rows.children import columns_equal, foreign_key
+
+log = logging.getLogger(__name__)
+
+
+def require_whole_family(stores: Stores, root: Dataset, units: Collection[Unit]) -> None:
+    """Raise PermanentError unless the children of these units can be found, and given back by an undo."""
+    if dropped := find_dropped_relative(stores, root):
+        cause = (
+            f"the related table {dropped.hot_table} was dropped, so Tiering cannot tell which child rows belong to "
+            "which parent rows"
+        )
+        raise errors.PermanentError(
+            "delete from",
+            root.name,
+            cause,
+            "To restore the table or to discard its moved rows, see docs/runbooks/dropped-tables.md.",
+        )
+    if any(map(plan.is_undated, units)):
+        hint = (
+            "Such rows and their child rows have never been moved. Delete them with SQL first, and then run the "
+            "command again."
+        )
+        raise errors.PermanentError(
+            "delete from", root.name, "some of the selected rows have no time in their time column", hint
+        )
+    ranges = sorted((unit.begin, unit.end) for unit in units)
+    for child in root.family[1:]:
+        for begin, end in set(stores.ledger.unit_bounds(child.name)).difference(ranges):
+            if overlaps_any(begin, end, ranges):
+                cause = (
+                    f"the child rows in {Unit(child.name, begin, end).name} are grouped into other time ranges "
+                    "than their parent rows, so they cannot be deleted together"
+                )
+                hint = (
+                    f"To bring the rows back into your tables, run `tiering untier {root.name}` for that time range "
+                    "first."
+                )
+                raise errors.PermanentError("delete from", root.name, cause, hint)
+
+
+def delete_children(request: DeleteRequest, parents: DeleteSelection, span: plan.Span) -> bool:
+    """Delete the child rows, at every depth, of the selected parent rows in one unit.
+
+    The parents must lie in the time range `span`. Return False if any rows have moved or changed meanwhile.
+    """
+    span = max(span[0], parents.unit.begin), min(span[1], parents.unit.end)
+    for child in reversed(request.dataset.family[1:]):
+        child_request = replace(request, dataset=child)
+        unit = replace(parents.unit, dataset=child.name)
+        hot_count = _count_unmoved_children(request, child, parents)
+        keys = _find_child_keys(request, child, parents.keys, span) if hot_count is None else set()
+        record = request.stores.ledger.unit(child.name, unit.begin)
+        versions = deletion_effects_of(child).hash_row_versions(child_request, unit, keys)
+        # The parents may have been selected hours ago. One that was corrected since stays, and so must its children.
+        if (record or versions) and not _are_unchanged(request, parents):
+            return False
+        _, is_complete = delete_from_unit(child_request, DeleteSelection(unit, keys, record, versions, hot_count or 0))
+        if not is_complete:
+            return False
+    return True
+
+
+def _count_unmoved_children(request: DeleteRequest, child: Dataset, parents: DeleteSelection) -> int | None:
+    """Count the rows of a child table that belong to the selected parents, without reading the whole unit.
+
+    Return None if any of the child's rows in that time range have been moved.
+    """
+    if parents.home:
+        return None
+    unit = replace(parents.unit, dataset=child.name)
+    columns = request.read_layout(request.dataset).require_compatible()
+    with request.stores.hot.transaction("delete from", unit.name) as connection:
+        child_rows = open_unit_rows(connection, child, unit, ())
+        # In the order in which rows move: the late table, the sealed one, and at the end the ledger.
+        if child_rows.has_hot_rows() or child_rows.sealed_table():
+            return None
+        rows = open_unit_rows(connection, request.dataset, parents.unit, columns)
+        rows.load_keys(rows.hot_table, parents.keys)
+        count = rows.count_hot_children(child)
+    return None if request.stores.ledger.unit(child.name, unit.begin) else count
+
+
+def _are_unchanged(request: DeleteRequest, parents: DeleteSelection) -> bool:
+    versions = deletion_effects_of(request.dataset).hash_row_versions(request, parents.unit, parents.keys)
+    record = request.stores.ledger.unit(request.dataset.name, parents.unit.begin)
+    return versions == parents.versions and is_same_copy(record, parents.home)
+
+
+def _find_child_keys(request: DeleteRequest, child: Dataset, root_keys: Set[bytes], span: plan.Span) -> set[bytes]:
+    """Return the keys of the child rows that belong to `root_keys`, by joining the tables across all tiers."""
+    stores = request.stores
+    joins = f"{CHUNK_TABLE} AS {quote_identifier(child.name)}"
+    bounds = [span_condition(child, span)]
+    same_times = []
+    member = child
+    with stores.hot.transaction("find parent of", child.name, read_only=True) as connection:
+        while parent := member.parent:
+            key = foreign_key(connection, member)
+            refers = columns_equal(member.name, key.columns, parent.name, key.referenced)
+            joins += f" JOIN {quote_identifier(parent.name)} ON {refers.as_string(connection)}"
+            same_time = columns_equal(member.name, [member.time_column], parent.name, [parent.time_column])
+            same_times.append(same_time.as_string(connection))
+            bounds.append(span_condition(parent, span))
+            member = parent
+    root_values = key_expressions(stores, request.dataset)
+    # The times tell apart parents whose key was used again. In the join, they would mislead the planner's estimates.
+    values = [" AND ".join(same_times), *root_values, *key_expressions(stores, child)]
+    statement = f"SELECT {', '.join(values)} FROM {joins} WHERE {' AND '.join(bounds)}"
+    keys = []
+    for chunk in query_by_chunks(stores, child, statement, QueryOptions(request.now, log.warning)):
+        for batch in chunk.to_batches():
+            has_same_time, *columns = batch.columns
+            root_lines = encode_keys(columns[: len(root_values)])
+            child_lines = encode_keys(columns[len(root_values) :])
+            for is_own, root_key, child_key in zip(has_same_time.to_pylist(), root_lines, child_lines, strict=True):
+                if is_own == "t" and root_key in root_keys:
+                    keys.append(child_key)
+    return set(number_duplicates(keys) if child.append_only else keys)

@@ -1,0 +1,326 @@
+"""Delete rows of a PostgreSQL dataset from all tiers.
+
+For a warm or cold unit, a new copy without the rows is built next to the old copy, as in a merge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+
+import pyarrow as pa
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.corrections.effects import DeletionEffects
+from tiering.corrections.plan import Span
+from tiering.corrections.request import DeleteRequest, DeleteSelection, TrashedRows
+from tiering.corrections.stores.postgres import KEYS, ROWS, UnitRows
+from tiering.lifecycle import MoveContext, fingerprint_relation, install_dataset, require_equal_fingerprints
+from tiering.lifecycle.lake import FileRewrite, open_rewrite, warm_relation, write_verified_file
+from tiering.lifecycle.schema import (
+    ColumnLayout,
+    initial_defaults,
+    require_converted,
+    require_deletable,
+    require_table_for_return,
+    warn_of_unconverted_trash,
+)
+from tiering.lifecycle.tables import (
+    WRITE_BYTES,
+    Stage,
+    analyze_stage,
+    create_stage,
+    find_matching_positions,
+    map_trashed_columns,
+    open_stored_unit,
+    select_positions,
+    stage_kept_rows,
+    swap_unit_copy,
+    trash_sealed_table,
+    withdraw_unit,
+)
+from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
+from tiering.model.migration import ChangeKind
+from tiering.stores.arrow.sizes import row_sizes
+from tiering.stores.ledger import trash
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import late_guard, partitions
+from tiering.stores.postgres.connection import identifier, map_errors
+from tiering.stores.postgres.copy import stream_table, write_rows
+from tiering.stores.postgres.hypertables.compressed_writes import skip_invalidation
+from tiering.stores.postgres.matching import read_row_filter
+from tiering.stores.postgres.pieces import split_relation
+from tiering.stores.postgres.rows.transfer import datasets_in_batch
+
+
+class TableDeletion(DeletionEffects):
+    """Deletes from a table's units."""
+
+    def describe_direct_delete(self, dataset: Dataset) -> str:
+        """Return the part of an error hint that tells the user to delete from the hot table with SQL."""
+        return f"{dataset.hot_table} with SQL"
+
+    def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
+        """Return the bounds of the hot and sealed partitions."""
+        with stores.hot.transaction("list partitions of", dataset.name, read_only=True) as connection:
+            parts = partitions.list_hot_and_sealed(connection, dataset)
+        return {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end}
+
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
+        """Do nothing: a late row always contains all its columns, so a condition never sees a partial row."""
+
+    def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
+        """Align the columns of the sealed and warm tables with the hot table, and read the column layout."""
+        install_dataset(stores, dataset)
+        require_deletable(stores, dataset)
+        # The condition has seen the values from before a migration, so it may have selected other rows.
+        require_converted(stores, dataset, (ChangeKind.VALUES, ChangeKind.TEXT), "delete from")
+        read_layout(dataset)
+
+    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
+        """Return the store and the name of the table that keeps the unit's deleted rows."""
+        return "hot", _trash_table(context)
+
+    def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
+        """Return the total size of the trash tables in bytes."""
+        with stores.hot.transaction("measure the trash of", dataset.name, read_only=True) as connection:
+            tables = partitions.existing_relations(connection, [item.location for item in items])
+            return sum(partitions.size_bytes(connection, table) for table in tables)
+
+    def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+        """Hash the hot, late and sealed rows that have these keys."""
+        with request.stores.hot.transaction("delete from", unit.name) as connection:
+            rows = open_unit_rows(
+                connection, request.dataset, unit, request.read_layout(request.dataset).require_compatible()
+            )
+            rows.load_keys(rows.hot_table, keys)
+            return rows.hash_rows()
+
+    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
+        """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
+
+    def rewrite_unit(
+        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
+    ) -> tuple[MoveRecord, int] | None:
+        """Write and verify a copy of the unit without the selected rows, and save those rows in the trash.
+
+        Returns:
+            The VERIFIED move, and how many of those rows no hot row hides. None if the copy has none of the keys.
+        """
+        context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
+        deleted_rows = create_stage(context, partitions.stage_table(context.unit, "late"))
+        rewrite = _rewrite_cold_unit if old_copy.tier is Tier.COLD else _rewrite_warm_unit
+        record = rewrite(context, target, old_copy, deleted_rows)
+        if record is None:
+            with deleted_rows.transaction(is_paced=False) as connection:
+                _unit_rows(context, connection).drop_stage(deleted_rows.table)
+            return None
+        return record, _copy_to_trash(context, deleted_rows.table)
+
+    def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
+        """Replace the unit's old copy with the new copy, or remove its ledger record if no rows remain."""
+        store, trash_table = self.locate_trash(context)
+        with context.hot_transaction(connection) as hot:
+            trash.set_size(connection, store, trash_table, partitions.size_bytes(hot, trash_table))
+        stage = partitions.stage_table(context.unit, "rows")
+        _unit_rows(context, connection).drop_stage(partitions.stage_table(context.unit, "late"))
+        if context.record.row_count:
+            return swap_unit_copy(context, connection, old_copy, stage)
+        _unit_rows(context, connection).drop_stage(stage)
+        withdraw_unit(context, connection, old_copy)
+        return context.record
+
+    def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
+        """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
+        with context.hot_transaction(connection) as hot:
+            rows = _unit_rows(context, hot)
+            rows.load_keys(rows.hot_table, target.keys)
+            if target.home:  # a refresh would compute this range without the rows that have moved
+                skip_invalidation(hot)
+            children = {}
+            for child in datasets_in_batch(context.dataset)[1:]:
+                child_move = replace(context.record, unit=replace(context.unit, dataset=child.name))
+                child_context = replace(context, dataset=child, record=child_move)
+                children[_trash_table(child_context)] = _unit_rows(child_context, hot)
+            count = rows.delete_unchanged(target.versions, _trash_table(context), children)
+            for table in (_trash_table(context), *children):
+                trash.set_size(connection, "hot", table, partitions.size_bytes(hot, table))
+            return count
+
+    def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
+        """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
+        with context.hot_transaction(connection) as hot:
+            sealed = _unit_rows(context, hot).sealed_table()
+            if sealed is None:
+                return not _unit_rows(context, hot).has_hot_rows()
+            if partitions.has_rows(hot, sealed):
+                return False
+            trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
+            trash_sealed_table(hot, context.dataset.name, sealed, trash)
+            late_guard.remove_unit(hot, context.unit)
+            context.record_trash(connection, "hot", trash)
+            return True
+
+    def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
+        """Insert the deleted rows again in one transaction, and return their number for each table.
+
+        Child rows are first inserted into their table of late rows, and return from there together with their parents.
+        """
+        with family[0].context.hot_transaction(connection) as hot:
+            return [_restore_rows(connection, hot, trashed) for trashed in family]
+
+
+def _restore_rows(ledger: Connection, hot: Connection, trashed: TrashedRows) -> int:
+    """Insert the deleted rows of one table, except those whose key is in any tier; return how many."""
+    context = trashed.context
+    dataset = context.dataset
+    table = trashed.item.location
+    warn_of_unconverted_trash(context.stores, dataset, trashed.item.move_id)
+    if not partitions.relation_exists(hot, table):  # the delete was killed, or an erasure has emptied it
+        return 0
+    require_table_for_return(hot, dataset)
+    sources = map_trashed_columns(context, hot, table, trash.field_ids(ledger, trashed.item))
+    rows = _unit_rows(context, hot)
+    if dataset.append_only:  # the trash lacks the columns that were added since
+        rows = replace(rows, key=list(sources))
+    rows.create_keys_table()
+    if trashed.record and trashed.record.tier is not Tier.EXPIRED:
+        key = tuple(column for column in context.columns() if column.name in rows.key)
+        narrow = read_row_filter(
+            hot, table, [c for c in key if c.name in dataset.key and sources.get(c.name) == c.name]
+        )
+        with open_stored_unit(context.stores, dataset, trashed.record, key) as copy:
+            copy.load_part(hot, KEYS, narrow)
+    return rows.insert_absent(table, sources, initial_defaults(context.columns()))
+
+
+@contextmanager
+def _connect_with_keys(context: MoveContext, target: DeleteSelection) -> Iterator[Connection]:
+    """Open a session in the warm database that has the selected keys in KEYS, for all its transactions."""
+    subject = str(context.unit)
+    with (
+        closing(context.stores.warm.connect(f"delete from {subject}")) as connection,
+        map_errors("delete from", subject),
+    ):
+        like = partitions.warm_parent(context.dataset.name)
+        _unit_rows(context, connection).load_keys(like, target.keys, on_commit="PRESERVE ROWS")
+        connection.commit()
+        yield connection
+
+
+def divide_cold_rows(
+    context: MoveContext, target: DeleteSelection, rewrite: FileRewrite, selected_rows: Stage
+) -> Iterator[pa.RecordBatch] | None:
+    """Return an iterator over the file's unselected rows, or None if the file contains no selected row.
+
+    Consuming the iterator also copies the selected rows to the staging table `selected_rows`.
+    """
+    written_bytes = 0
+
+    def copy_selected_rows(batch: pa.RecordBatch) -> None:
+        nonlocal written_bytes
+        written_bytes += int(row_sizes(batch).sum())
+        # A few rows are no bulk write, so a stale replication slot does not hold them up.
+        with selected_rows.transaction(is_paced=written_bytes > WRITE_BYTES) as connection:
+            write_rows(connection, identifier(selected_rows.table), rewrite.columns, [batch])
+
+    with _connect_with_keys(context, target) as connection:
+        rows = _unit_rows(context, connection)
+        like = partitions.warm_parent(context.dataset.name) if context.dataset.append_only else KEYS
+        positions = find_matching_positions(connection, rewrite, KEYS, rows.selected_condition(), rows.key, like)
+    return rewrite.without_rows(select_positions(positions), copy_selected_rows) if positions else None
+
+
+def _rewrite_cold_unit(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+) -> MoveRecord | None:
+    with open_rewrite(context, old_copy, context.stored_columns()) as rewrite:
+        all_rows = rewrite.expected
+        kept_rows = divide_cold_rows(context, target, rewrite, deleted_rows)
+        if kept_rows is None:
+            return None
+        record = write_verified_file(context, rewrite, kept_rows)
+    _verify_parts(context, all_rows, rewrite.expected, deleted_rows)
+    return record
+
+
+def divide_warm_rows(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, selected_rows: Stage
+) -> tuple[Stage, int, int] | None:
+    """Copy a warm unit's selected rows to a table, and the others to a new stage table.
+
+    Returns:
+        That stage table, its row count, and the number of selected rows. None if there are none of those.
+    """
+    columns = context.stored_columns()
+    split = split_relation(context.stores.warm, warm_relation(context, columns), str(context.unit))
+    selected_count = 0
+    with _connect_with_keys(context, target) as connection:
+        rows = replace(_unit_rows(context, connection), columns=[column.name for column in columns])
+        for piece in split.pieces:
+            selected_rows.pacer.wait()
+            with connection:
+                selected_count += rows.copy_selected_rows(piece.relation, selected_rows.table)
+                split.require_unchanged(connection)
+    if not selected_count:
+        return None
+    stage, row_count = stage_kept_rows(context, old_copy, partial(rows.without_keys_of, selected_rows.table))
+    return stage, row_count, selected_count
+
+
+def _rewrite_warm_unit(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+) -> MoveRecord | None:
+    parts = divide_warm_rows(context, target, old_copy, deleted_rows)
+    if parts is None:
+        return None
+    stage, row_count, deleted_count = parts
+    if row_count:  # rows that the old copy has lost stay in the count, so that `fsck` still finds the loss
+        row_count = max(row_count, old_copy.row_count - deleted_count)
+    analyze_stage(stage)
+    context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count))
+    all_rows = fingerprint_stored_rows(context, warm_relation(context, context.stored_columns()))
+    _verify_parts(context, all_rows, fingerprint_stored_rows(context, identifier(stage.table)), deleted_rows)
+    return context.mark_verified()
+
+
+def _verify_parts(context: MoveContext, all_rows: Fingerprint, kept_rows: Fingerprint, deleted_rows: Stage) -> None:
+    """Verify that each old row is either in the new copy, or on its way to the trash."""
+    both_parts = kept_rows + fingerprint_stored_rows(context, identifier(deleted_rows.table))
+    require_equal_fingerprints(f"{context.unit} (remaining and deleted rows)", all_rows, both_parts)
+
+
+def fingerprint_stored_rows(context: MoveContext, relation: sql.Composable) -> Fingerprint:
+    """Fingerprint a relation of the warm database that has the stored columns."""
+    columns = context.stored_columns()
+    return fingerprint_relation(context.stores.warm, relation, context.dataset, columns, str(context.unit))
+
+
+def open_unit_rows(connection: Connection, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> UnitRows:
+    """Build the UnitRows for a unit. `columns` are the columns of the hot table."""
+    names = [column.name for column in columns]
+    return UnitRows(connection, dataset, unit, names, names if dataset.append_only else dataset.key)
+
+
+def _unit_rows(context: MoveContext, connection: Connection) -> UnitRows:
+    return open_unit_rows(connection, context.dataset, context.unit, context.columns())
+
+
+def _copy_to_trash(context: MoveContext, deleted_table: str) -> int:
+    with (
+        context.stores.warm.transaction("read", deleted_table, read_only=True) as reader,
+        context.stores.hot.transaction("delete from", str(context.unit)) as writer,
+    ):
+        rows = _unit_rows(context, writer)
+        rows.create_rows_table()
+        stream_table(reader, identifier(deleted_table), writer, identifier(ROWS), context.columns())
+        return rows.trash_visible_rows(_trash_table(context))
+
+
+def _trash_table(context: MoveContext) -> str:
+    return partitions.trash_table(context.unit, context.record.details.delete_number, "deleted")

@@ -1,0 +1,41 @@
+"""Tell whether a row that is in no store would be past its tenant's retention. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+
+from tiering.corrections.tenants import plan, search
+from tiering.lifecycle import list_kept_ranges, read_holds
+from tiering.lifecycle.plan import UnitGrid
+from tiering.lifecycle.planning import survey_dataset
+from tiering.model import Dataset
+from tiering.model.table_time import on_clock
+from tiering.policy.spans import EARLIEST, overlaps_any
+from tiering.stores.opening import Stores
+
+
+def read_tenant_due_test(stores: Stores, dataset: Dataset, now: datetime) -> Callable[[str, datetime], bool]:
+    """Return a function `is_due(tenant, time)` that tells whether such a row is past its tenant's retention.
+
+    The tenant is passed as text. Raises PermanentError if the tenant lookup is unusable.
+    """
+    assert dataset.tenant_retention is not None
+    residences, newest = survey_dataset(stores, dataset, is_routine=True)
+    if newest is None:
+        return lambda _tenant, _at: False
+    plans = search.read_plans(stores, dataset, dataset.tenant_retention)
+    cutoffs = plan.find_cutoffs(dataset, plans, min(on_clock(dataset, now), newest))
+    grid = UnitGrid.of(dataset.unit, [(residence.unit.begin, residence.unit.end) for residence in residences])
+    # Not from the residences: a unit that has lost all its rows has none.
+    holds = read_holds(stores, dataset)
+    kept_ranges = list_kept_ranges(stores, dataset)
+
+    def is_due(tenant: str, at: datetime) -> bool:
+        cutoff = cutoffs.ends.get(plan.hash_tenant(tenant), EARLIEST)
+        if at >= cutoff:
+            return False
+        begin, end = grid.unit_at(at)
+        return end <= cutoff and not holds.reason_between(begin, end) and not overlaps_any(begin, end, kept_ranges)
+
+    return is_due
