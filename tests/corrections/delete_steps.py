@@ -5,7 +5,7 @@ from functools import cache, partial
 from tests.corrections.notes import TODAY, time_of
 from tiering.corrections import api
 from tiering.corrections.condition import build_condition
-from tiering.corrections.request import DeleteRequest
+from tiering.lifecycle import CorrectionRequest
 from tiering.lifecycle.schema.columns import record_layout
 
 
@@ -24,6 +24,8 @@ def snapshot_anna(notes, age):
     stores = notes.stores
     selection = select_anna(notes, age)
     read_layout = cache(partial(record_layout, stores))
-    request = DeleteRequest(stores, notes.dataset, api.draw_delete_number(stores), TODAY, "test", "", read_layout)
+    request = CorrectionRequest(
+        stores, notes.dataset, api.draw_correction_number(stores), TODAY, "test", "", read_layout
+    )
     (target,) = api._snapshot_targets(request, selection, selection.keys, is_first=True)
     return request, target

@@ -12,7 +12,8 @@ from tiering import errors
 from tiering.corrections import api
 from tiering.corrections.condition import build_condition
 from tiering.corrections.documents import DocumentDeletion
-from tiering.corrections.unit import _begin_delete, _rewrite_unit, delete_from_unit
+from tiering.corrections.unit import delete_from_unit
+from tiering.lifecycle.correction import _begin_move, _replace_copy
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 
@@ -94,11 +95,11 @@ def test_an_older_version_in_a_held_unit_stays(notes):
 
 def test_a_new_hold_keeps_warm_documents(notes):
     request, target = snapshot_anna(notes, WARM)
-    context, record = _begin_delete(request, target, DocumentDeletion())
+    context, record = _begin_move(request, target, DocumentDeletion())
     notes.hold(WARM)
 
     with pytest.raises(errors.HeldError):
-        _rewrite_unit(context, target, record, DocumentDeletion())
+        _replace_copy(context, target, record, DocumentDeletion())
 
     assert notes.warm.count_documents({"person": "anna"}) == 1
 
@@ -126,5 +127,5 @@ def test_a_unit_that_a_cancelled_merge_has_emptied_is_left_for_the_next_round(no
     notes.write(WARM, note="corrected")
     notes.move(Transition.MERGE, before=MoveStep.COMMIT)
 
-    assert _begin_delete(*snapshot_anna(notes, WARM), DocumentDeletion()) is None
+    assert _begin_move(*snapshot_anna(notes, WARM), DocumentDeletion()) is None
     assert notes.read(WARM) == dict.fromkeys(PEOPLE, "corrected")

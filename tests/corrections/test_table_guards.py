@@ -22,7 +22,8 @@ from tiering.corrections import api
 from tiering.corrections.condition import build_condition
 from tiering.corrections.repeat import repeat_delete
 from tiering.corrections.tables import TableDeletion
-from tiering.corrections.unit import _begin_delete, _delete_hot_rows, _rewrite_unit, delete_from_unit
+from tiering.corrections.unit import _change_hot_rows, delete_from_unit
+from tiering.lifecycle.correction import _begin_move, _replace_copy
 from tiering.lifecycle.integrity.marks import declare_divergence
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
@@ -79,24 +80,24 @@ def test_a_correction_that_was_merged_after_the_query_stays(notes):
 def test_hot_rows_that_have_moved_are_left_for_the_next_round(notes):
     notes.write(DUE)
     request, target = snapshot_anna(notes, DUE)
-    context, _ = _begin_delete(request, target, TableDeletion())
+    context, _ = _begin_move(request, target, TableDeletion())
     notes.move(Transition.HOT_TO_WARM)
 
-    assert _delete_hot_rows(context, target, TableDeletion()) is None
+    assert _change_hot_rows(context, target, TableDeletion()) is None
 
 
 def test_a_new_hold_stops_each_step(notes):
     notes.correct(WARM)
     request, target = snapshot_anna(notes, WARM)
-    context, record = _begin_delete(request, target, TableDeletion())
+    context, record = _begin_move(request, target, TableDeletion())
     notes.hold(WARM)
 
     with pytest.raises(errors.HeldError):
-        _rewrite_unit(context, target, record, TableDeletion())
+        _replace_copy(context, target, record, TableDeletion())
     with pytest.raises(errors.HeldError):
-        _delete_hot_rows(context, target, TableDeletion())
+        _change_hot_rows(context, target, TableDeletion())
     with pytest.raises(errors.HeldError):
-        _begin_delete(request, target, TableDeletion())
+        _begin_move(request, target, TableDeletion())
 
     assert notes.record(WARM).row_count == len(PEOPLE)
     assert notes.read(WARM) == CORRECTED
@@ -141,7 +142,7 @@ def test_a_running_move_keeps_its_unit(notes):
     request, target = snapshot_anna(notes, WARM)
 
     with notes.stores.ledger.lease(move_id, "another run"), pytest.raises(errors.LeaseHeld):
-        _begin_delete(request, target, TableDeletion())
+        _begin_move(request, target, TableDeletion())
 
     assert notes.state(move_id) is State.PLANNED
 
@@ -158,7 +159,7 @@ def test_an_open_move_keeps_the_other_rows_and_has_to_copy_them(notes, before, s
 
 
 def test_a_delete_without_its_trash_does_not_count_as_repeated(notes):
-    context, _ = _begin_delete(*snapshot_anna(notes, WARM), TableDeletion())
+    context, _ = _begin_move(*snapshot_anna(notes, WARM), TableDeletion())
 
     assert not repeat_delete(notes.stores, notes.dataset, context.record, TODAY, "test", has_older_hot_rows=False)
 
@@ -166,8 +167,8 @@ def test_a_delete_without_its_trash_does_not_count_as_repeated(notes):
 @pytest.mark.slow
 def test_a_repeated_delete_keeps_a_hot_row_and_reports_it(notes):
     request, target = snapshot_anna(notes, HOT)
-    context, _ = _begin_delete(request, target, TableDeletion())
-    _delete_hot_rows(context, target, TableDeletion())
+    context, _ = _begin_move(request, target, TableDeletion())
+    _change_hot_rows(context, target, TableDeletion())
     notes.write(HOT, ["anna"])
 
     assert not repeat_delete(notes.stores, notes.dataset, context.record, TODAY, "test", has_older_hot_rows=True)

@@ -17,7 +17,8 @@ from pathlib import Path
 PACKAGES = ("backup", "corrections", "erasure", "lifecycle", "onboarding", "recovery", "regions", "repair", "stores",
             "tradingagents")  # fmt: skip
 DESTROYING_CALL = re.compile(
-    r"_?((delete|drop|destroy|erase|overwrite)(_\w+)?|remove_\w+|put_unit|update_unit|record_trash)|discard|unlink|rmtree"
+    r"_?((delete|drop|destroy|erase|overwrite)(_\w+)?|remove_\w+|put_unit|update_unit|change_hot_rows|record_trash)"
+    r"|record_start|discard|unlink|rmtree"
 )
 DESTROYING_SQL = re.compile(r"(DELETE\s+FROM|DROP\s+(TABLE|SCHEMA|DATABASE)|TRUNCATE)\b")
 KEEPING_FUNCTION = re.compile(r"keep_reason|reason_to_keep|^reason_(between|for)")

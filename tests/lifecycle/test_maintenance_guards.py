@@ -1,15 +1,17 @@
 """Conversions, discards, uninstalls and the upkeep of partitions stop before they would lose or hide rows."""
 
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
 from tests.corrections.notes import HOT, TABLE, TODAY, WARM
-from tests.corrections.tiered_notes import DUE, EVERYBODY, PEOPLE, saved_notes
+from tests.corrections.tiered_notes import DAMAGE_STAGE_TABLES, DUE, EVERYBODY, PEOPLE, saved_notes
 from tests.erasure.erasure_steps import request_for
 from tiering import errors
 from tiering.erasure.certificate import open_erasure
 from tiering.lifecycle import install
+from tiering.lifecycle.correction import CorrectionRequest
 from tiering.lifecycle.integrity.marks import declare_divergence
 from tiering.lifecycle.maintenance import convert, discard
 from tiering.lifecycle.plan.steps import MoveStep
@@ -76,13 +78,33 @@ def test_a_conversion_does_not_hide_a_lost_row(notes):
     assert notes.record(WARM).row_count == len(PEOPLE)
 
 
+@pytest.mark.parametrize("column", ["note", "person"], ids=["the converted column", "another column"])
+def test_a_conversion_keeps_the_old_copy_if_a_value_is_damaged_in_the_new_copy(notes, column):
+    rows_before = notes.sql("SELECT * FROM warm.visits ORDER BY 1, 2")
+    notes.sql(DAMAGE_STAGE_TABLES.replace("NEW.note := 'damaged'", f"NEW.{column} := NEW.{column} || '!'"))
+
+    with pytest.raises(errors.FingerprintMismatch, match=column):
+        convert.convert_dataset(notes.stores, notes.dataset, UPPER_CASE, TODAY, "test")
+
+    assert notes.sql("SELECT * FROM warm.visits ORDER BY 1, 2") == rows_before
+
+
+def test_a_conversion_accepts_an_expression_whose_result_differs_each_time(notes):
+    request = convert.ConvertRequest({"note": "gen_random_uuid()::text"})
+
+    convert.convert_dataset(notes.stores, notes.dataset, request, TODAY, "test")
+
+    assert notes.sql("SELECT count(DISTINCT note) FROM warm.visits") == [(len(PEOPLE),)]
+
+
 def test_a_new_hold_stops_a_conversion(notes):
     state = record_conversion(notes).state
     converter = convert._build_converter(convert._read_columns(notes.stores, notes.dataset)[1], state)
     notes.hold(WARM)
+    request = CorrectionRequest(notes.stores, notes.dataset, 1, TODAY, "test", "", partial(record_layout, notes.stores))
 
     with pytest.raises(errors.HeldError):
-        convert.convert_unit(notes.stores, notes.dataset, notes.unit(WARM), converter, TODAY, "test")
+        convert.convert_unit(request, notes.unit(WARM), converter)
     with pytest.raises(errors.HeldError):
         record_conversion(notes)
 

@@ -305,13 +305,13 @@ def test_restarted_move_remembers_the_partition_that_it_has_sealed(world: Instal
     world.insert_day(days_ago(0))
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
     lifecycle.run_moves(world.stores, [move_id], world.now, "test", BEFORE_COMMIT)
-    definition = world.stores.ledger.read_move(move_id).details.partition_definition
+    definition = world.stores.ledger.read_move(move_id).partition.definition
     with world.stores.warm.transaction("restart", "the open moves") as connection:
         restart_moves(connection, [world.dataset.name])
     assert not world.stores.ledger.read_move(move_id).details.is_checked
     lifecycle.run_move(world.stores, move_id, world.now, "test")
     assert definition is not None
-    assert world.stores.ledger.read_move(move_id).details.partition_definition == definition
+    assert world.stores.ledger.read_move(move_id).partition.definition == definition
 
 
 def test_restore_that_is_declared_during_a_reconciliation_is_not_settled(world: InstalledTable) -> None:

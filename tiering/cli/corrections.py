@@ -16,7 +16,7 @@ from tiering.corrections.plan import Deleted, SkippedRows, span_of
 from tiering.model.text import format_time, plural
 
 if TYPE_CHECKING:
-    from tiering.corrections import DeleteCondition, SelectedUpdate
+    from tiering.corrections import RowCondition, SelectedUpdate
     from tiering.corrections.api import SelectedRows
 
 EXAMPLES = 5
@@ -269,7 +269,7 @@ def _units_table(verb: str, result: Deleted) -> output.Table:
     return output.Table(title, ["unit", "tier", "rows"], rows)
 
 
-def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: bool) -> None:
+def _show_preview(condition: RowCondition, selection: SelectedRows, as_json: bool) -> None:
     result = selection.summary()
     first_keys = sorted(selection.keys)[:EXAMPLES]
     examples = condition.sample_rows(EXAMPLES, span_of(first_keys)) if first_keys else []
@@ -280,7 +280,7 @@ def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: 
     output.note(f"The SQL was evaluated with {times}.")
 
 
-def _preview_and_confirm(condition: DeleteCondition, selection: SelectedRows) -> None:
+def _preview_and_confirm(condition: RowCondition, selection: SelectedRows) -> None:
     result = selection.summary()
     with redirect_stdout(sys.stderr):  # stdout is for the result
         _show_preview(condition, selection, False)

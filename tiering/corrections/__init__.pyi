@@ -1,5 +1,5 @@
-from .condition import DeleteCondition as DeleteCondition
 from .condition import DocumentCondition as DocumentCondition
+from .condition import RowCondition as RowCondition
 from .condition import TooManyRows as TooManyRows
 from .condition import build_condition as build_condition
 from .plan import SkippedRows as SkippedRows

@@ -16,13 +16,20 @@ from functools import cache, partial
 from tiering import errors
 from tiering.corrections import plan
 from tiering.corrections.children import delete_children, require_whole_family
-from tiering.corrections.condition import DeleteCondition
+from tiering.corrections.condition import RowCondition
 from tiering.corrections.plan import Deleted, KeyFinder
-from tiering.corrections.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.corrections.unfinished import close_deletes, running_delete
 from tiering.corrections.unit import delete_from_unit, deletion_effects_of
 from tiering.hooks.loader import load_platform
-from tiering.lifecycle import Operation, begin_operation, invalidate_cache, kind_of, read_holds
+from tiering.lifecycle import (
+    CorrectionRequest,
+    Operation,
+    UnitSelection,
+    begin_operation,
+    invalidate_cache,
+    kind_of,
+    read_holds,
+)
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_all_readable
@@ -32,8 +39,8 @@ from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import EARLIEST, LATEST, add_span
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.move_details import ExpiryDetails
+from tiering.stores.ledger.records import UnitRecord, is_same_copy
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
@@ -49,7 +56,7 @@ class SelectedRows:
 
     Attributes:
         known: the units that existed when the rows were selected, in order.
-        homes: the ledger's units from before the query, by their start.
+        records: the ledger's units from before the query, by their start.
         span: a time range that contains all selected rows.
         recheck: whether each of a unit's keys has a row that can change, and it still satisfies the condition. If so,
             `find` is not repeated.
@@ -62,7 +69,7 @@ class SelectedRows:
     find: KeyFinder
     keys: KeysByUnit
     known: Sequence[Unit]
-    homes: Mapping[datetime, UnitRecord]
+    records: Mapping[datetime, UnitRecord]
     span: plan.Span
     recheck: Callable[[Unit, Set[bytes]], bool] | None = None
     had_late_rows: bool = False
@@ -72,7 +79,7 @@ class SelectedRows:
         """Summarise the selected rows per unit, or the deleted rows if their `counts` are given."""
         counts = {unit: len(keys) for unit, keys in self.keys.items()} if counts is None else counts
         return plan.summarize_counts(
-            self.dataset.name, counts, {begin: record.tier for begin, record in self.homes.items()}
+            self.dataset.name, counts, {begin: record.tier for begin, record in self.records.items()}
         )
 
 
@@ -120,7 +127,7 @@ def select_rows(
     return selection
 
 
-def select_matching_rows(condition: DeleteCondition, rows_max: int | None = None) -> SelectedRows:
+def select_matching_rows(condition: RowCondition, rows_max: int | None = None) -> SelectedRows:
     """Like `select_rows`, for a SQL condition. Raises TooManyRows as soon as it has found more than `rows_max`."""
     selection = select_rows(condition.stores, condition.dataset, partial(condition.find_keys, rows_max=rows_max))
     # A later round only keeps keys that were selected here, so rows that are inserted meanwhile must not stop it.
@@ -158,7 +165,7 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime, 
         lift = "find the hold with `tiering hold list`, and lift it with `tiering hold lift HOLD --reason REASON`."
         raise errors.HeldError(operation, name, cause, f"{remedy} {lift}")
     load_platform().require_deletable_rows(stores, selection.dataset, selection.keys, now)
-    cold = list_cold_records(selection.keys, selection.homes)
+    cold = list_cold_records(selection.keys, selection.records)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):
         locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}
         if locked_units := {unit: until for unit, until in locks.items() if until and until > now}:
@@ -185,11 +192,13 @@ def delete(
     actor: str,
     reason: str = "",
     progress: Callable[[str], None] = lambda _: None,
-    details: MoveDetails | None = None,
+    number: int = 0,
+    expiry: ExpiryDetails | None = None,
 ) -> Deleted:
     """Delete the selected rows that still satisfy the condition. Can be killed at any time, and selected again.
 
-    Their children go too. `details` are added to the moves; with a `delete_number`, they continue that delete.
+    Their child rows are deleted too. Pass the `number` of an earlier call to continue that delete, and `expiry` if the
+    rows are deleted because their retention has ended.
 
     Raises:
         HeldError, ObjectLocked: as for `require_unprotected`. Nothing was deleted.
@@ -200,7 +209,7 @@ def delete(
     dataset = selection.dataset
     with begin_operation(stores, Operation.DELETE, actor, [dataset]):
         require_unprotected(stores, selection, now)
-        require_all_readable(stores, list_cold_records(selection.keys, selection.homes), now)
+        require_all_readable(stores, list_cold_records(selection.keys, selection.records), now)
         for member in dataset.family:
             lifecycle.finish_interrupted_moves(stores, member, now, actor)
         if not selection.keys:
@@ -213,9 +222,8 @@ def delete(
         read_layout = cache(partial(record_layout, stores, actor=actor))
         for member in dataset.family:
             deletion_effects_of(member).prepare(stores, member, read_layout)
-        details = details or MoveDetails()
-        number = details.delete_number or draw_delete_number(stores)
-        request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout, details)
+        number = number or draw_correction_number(stores)
+        request = CorrectionRequest(stores, dataset, number, now, actor, reason, read_layout, expiry or ExpiryDetails())
         with running_delete(stores, dataset, number, selection.identity):
             counts = _delete_in_rounds(request, selection, progress)
             with stores.warm.transaction("delete from", dataset.name) as connection:
@@ -227,14 +235,14 @@ def delete(
     return replace(result, number=request.number, undo_until=until) if result.row_count else result
 
 
-def draw_delete_number(stores: Stores) -> int:
+def draw_correction_number(stores: Stores) -> int:
     """Return a number that no delete has had."""
     with stores.warm.transaction("number", "a delete") as connection:
         return takeover.new_move_id(connection)
 
 
 def _delete_in_rounds(
-    request: DeleteRequest, selection: SelectedRows, progress: Callable[[str], None]
+    request: CorrectionRequest, selection: SelectedRows, progress: Callable[[str], None]
 ) -> Counter[Unit]:
     counts = Counter[Unit]()
     pending_keys = selection.keys
@@ -268,8 +276,8 @@ def _delete_in_rounds(
 
 
 def _snapshot_targets(
-    request: DeleteRequest, selection: SelectedRows, pending_keys: KeysByUnit, *, is_first: bool
-) -> list[DeleteSelection]:
+    request: CorrectionRequest, selection: SelectedRows, pending_keys: KeysByUnit, *, is_first: bool
+) -> list[UnitSelection]:
     """Record the current state of the rows still to delete, and keep the rows that satisfy the condition.
 
     The newest unit comes first, because its rows are the most likely to change.
@@ -279,13 +287,13 @@ def _snapshot_targets(
     records = _read_unit_records(stores, dataset)
     versions = deletion_effects_of(dataset).hash_row_versions
     targets = [
-        DeleteSelection(unit, keys, records.get(unit.begin), versions(request, unit, keys))
+        UnitSelection(unit, keys, records.get(unit.begin), versions(request, unit, keys))
         for unit, keys in sorted(pending_keys.items(), reverse=True)
     ]
     changed_units = set()
     for target in targets:
-        has_same_home = is_first and is_same_copy(target.home, selection.homes.get(target.unit.begin))
-        if not (has_same_home and _is_still_selected(selection, target)):
+        has_same_copy = is_first and is_same_copy(target.record, selection.records.get(target.unit.begin))
+        if not (has_same_copy and _is_still_selected(selection, target)):
             changed_units.add(target.unit)
     if changed_units:
         matching_keys = plan.group_by_unit(dataset, selection.known, selection.find(plan.span_of(changed_units)))
@@ -295,7 +303,7 @@ def _snapshot_targets(
     return [target for target in targets if target.keys]
 
 
-def _is_still_selected(selection: SelectedRows, target: DeleteSelection) -> bool:
+def _is_still_selected(selection: SelectedRows, target: UnitSelection) -> bool:
     """Return whether the rows of a unit that has not moved are known to satisfy the condition, without a query."""
     if not (target.versions or selection.had_late_rows):
         return True

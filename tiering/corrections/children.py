@@ -16,14 +16,15 @@ from dataclasses import replace
 from tiering import errors
 from tiering.corrections import plan
 from tiering.corrections.condition import encode_keys, key_expressions, number_duplicates, span_condition
-from tiering.corrections.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.corrections.tables import open_unit_rows
 from tiering.corrections.unit import delete_from_unit, deletion_effects_of
+from tiering.lifecycle import CorrectionRequest, UnitSelection
 from tiering.lifecycle.schema import find_dropped_relative
 from tiering.model import Dataset, Unit
 from tiering.policy.spans import overlaps_any
 from tiering.query import QueryOptions, quote_identifier
 from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
+from tiering.stores.ledger.records import is_same_copy
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key
 
@@ -66,7 +67,7 @@ def require_whole_family(stores: Stores, root: Dataset, units: Collection[Unit])
                 raise errors.PermanentError("delete from", root.name, cause, hint)
 
 
-def delete_children(request: DeleteRequest, parents: DeleteSelection, span: plan.Span) -> bool:
+def delete_children(request: CorrectionRequest, parents: UnitSelection, span: plan.Span) -> bool:
     """Delete the child rows, at every depth, of the selected parent rows in one unit.
 
     The parents must lie in the time range `span`. Return False if any rows have moved or changed meanwhile.
@@ -82,18 +83,18 @@ def delete_children(request: DeleteRequest, parents: DeleteSelection, span: plan
         # The parents may have been selected hours ago. One that was corrected since stays, and so must its children.
         if (record or versions) and not _are_unchanged(request, parents):
             return False
-        _, is_complete = delete_from_unit(child_request, DeleteSelection(unit, keys, record, versions, hot_count or 0))
+        _, is_complete = delete_from_unit(child_request, UnitSelection(unit, keys, record, versions, hot_count or 0))
         if not is_complete:
             return False
     return True
 
 
-def _count_unmoved_children(request: DeleteRequest, child: Dataset, parents: DeleteSelection) -> int | None:
+def _count_unmoved_children(request: CorrectionRequest, child: Dataset, parents: UnitSelection) -> int | None:
     """Count the rows of a child table that belong to the selected parents, without reading the whole unit.
 
     Return None if any of the child's rows in that time range have been moved.
     """
-    if parents.home:
+    if parents.record:
         return None
     unit = replace(parents.unit, dataset=child.name)
     columns = request.read_layout(request.dataset).require_compatible()
@@ -108,13 +109,13 @@ def _count_unmoved_children(request: DeleteRequest, child: Dataset, parents: Del
     return None if request.stores.ledger.unit(child.name, unit.begin) else count
 
 
-def _are_unchanged(request: DeleteRequest, parents: DeleteSelection) -> bool:
+def _are_unchanged(request: CorrectionRequest, parents: UnitSelection) -> bool:
     versions = deletion_effects_of(request.dataset).hash_row_versions(request, parents.unit, parents.keys)
     record = request.stores.ledger.unit(request.dataset.name, parents.unit.begin)
-    return versions == parents.versions and is_same_copy(record, parents.home)
+    return versions == parents.versions and is_same_copy(record, parents.record)
 
 
-def _find_child_keys(request: DeleteRequest, child: Dataset, root_keys: Set[bytes], span: plan.Span) -> set[bytes]:
+def _find_child_keys(request: CorrectionRequest, child: Dataset, root_keys: Set[bytes], span: plan.Span) -> set[bytes]:
     """Return the keys of the child rows that belong to `root_keys`, by joining the tables across all tiers."""
     stores = request.stores
     joins = f"{CHUNK_TABLE} AS {quote_identifier(child.name)}"

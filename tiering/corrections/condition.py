@@ -58,7 +58,7 @@ def too_many_rows_error(operation: str, dataset: Dataset, rows_max: int) -> TooM
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteCondition(ABC):
+class RowCondition(ABC):
     """A SQL WHERE condition that selects the rows to delete from a dataset.
 
     If the search needs a file in deep archive, its restore is requested at `now`. For a condition written by a user,
@@ -108,13 +108,13 @@ def span_condition(dataset: Dataset, span: Span) -> str:
 
 def build_condition(
     stores: Stores, dataset: Dataset, text: str, now: datetime, settings: SqlSettings = TIERING_SQL
-) -> DeleteCondition:
+) -> RowCondition:
     """Return the condition for a dataset's kind."""
     condition_class = TableCondition if dataset in list_tiered_tables(stores) else DocumentCondition
     return condition_class(stores, dataset, text, now, settings=settings)
 
 
-class TableCondition(DeleteCondition):
+class TableCondition(RowCondition):
     """A condition on a table, which selects the same rows as PostgreSQL's DELETE would."""
 
     @override
@@ -235,7 +235,7 @@ def _time_of_micros(micros: int | str | None) -> datetime | None:
     return EPOCH + int(micros) * _MICROSECOND if micros is not None and int(micros) in _DATED_MICROS else None
 
 
-class DocumentCondition(DeleteCondition):
+class DocumentCondition(RowCondition):
     """A condition on a collection, which selects the same documents as `tiering query` would."""
 
     @override

@@ -16,10 +16,9 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.corrections import plan
-from tiering.corrections.effects import DeletionEffects
+from tiering.corrections.effects import DeletionEffects, TrashedRows
 from tiering.corrections.plan import Span
-from tiering.corrections.request import DeleteRequest, DeleteSelection, TrashedRows
-from tiering.lifecycle import MoveContext, kind_of, require_no_hold
+from tiering.lifecycle import CorrectionRequest, MoveContext, UnitSelection, kind_of, require_no_hold
 from tiering.lifecycle.documents import (
     ConflictFinder,
     DatasetCollection,
@@ -67,7 +66,7 @@ def _trash_collection(context: MoveContext) -> DatasetCollection:
     """Return the collection that keeps the deleted documents of all the delete's units."""
     return replace(
         hot_collection_of(context),
-        collection=f"trash_{context.dataset.name}_{context.record.details.delete_number}_deleted",
+        collection=f"trash_{context.dataset.name}_{context.record.correction.number}_deleted",
     )
 
 
@@ -113,7 +112,7 @@ class DocumentDeletion(DeletionEffects):
         names = {place.collection for item in items if (place := open_trash(stores, dataset, item))}
         return sum(map(stores.hot_documents.size_bytes, names))
 
-    def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+    def hash_row_versions(self, request: CorrectionRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the unit's hot and warm documents that have these `_id`s."""
         sides = (side(request.stores, request.dataset) for side in (hot_collection, warm_collection))
         batches = (
@@ -121,7 +120,7 @@ class DocumentDeletion(DeletionEffects):
         )
         return {bytes(row) for batch in batches for row in document_digests(batch)}
 
-    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
+    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[UnitSelection]) -> None:
         """Mark older versions of the selected documents in other units' files as superseded.
 
         Such a version is left behind when a document's time changes. Only the hot or warm document hides it, so it
@@ -140,7 +139,7 @@ class DocumentDeletion(DeletionEffects):
                 put_superseded(connection, unit, newer_ids)
 
     def rewrite_unit(
-        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
+        self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
         """Remove the documents from a warm unit, or write and verify a cold unit's file without them.
 
@@ -182,11 +181,11 @@ class DocumentDeletion(DeletionEffects):
             takeover.forget_unit(connection, context.unit)
         return context.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
 
-    def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
+    def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
         """Move the selected documents that are unchanged to the trash, warm before hot, and return their number."""
         count = _remove_warm_documents(context, connection, target)
         hot = hot_collection_of(context)
-        if target.home:
+        if target.record:
             _recount_warm_unit(context, connection, target.unit)
         for batch in _find_by_ids(hot, target.keys):
             if _copy_to_trash(context, unchanged_batch := _unchanged_documents(batch, target)):
@@ -214,7 +213,7 @@ class DocumentDeletion(DeletionEffects):
         hot = hot_collection_of(context)
         if place is None:  # the delete was killed before it removed any
             return [0]
-        old_format = context.record.details.time_format, context.record.details.time_zone
+        old_format = context.record.correction.time_format, context.record.correction.time_zone
         place = replace(
             place, time_field=TimeField(place.time_field.name, *old_format)
         )  # the policy may have changed since
@@ -271,7 +270,7 @@ def _filter_by_unit(dataset: Dataset, unit: Unit, batch: RawBatch) -> RawBatch:
     )
 
 
-def _unchanged_documents(batch: RawBatch, target: DeleteSelection) -> RawBatch:
+def _unchanged_documents(batch: RawBatch, target: UnitSelection) -> RawBatch:
     return _filter_by_ids(
         batch,
         {
@@ -282,7 +281,7 @@ def _unchanged_documents(batch: RawBatch, target: DeleteSelection) -> RawBatch:
     )
 
 
-def _rewrite_file(context: MoveContext, target: DeleteSelection, old_copy: UnitRecord) -> tuple[MoveRecord, int] | None:
+def _rewrite_file(context: MoveContext, target: UnitSelection, old_copy: UnitRecord) -> tuple[MoveRecord, int] | None:
     stores = context.stores
     dataset = context.dataset
     require_readable(stores, old_copy, context.now)
@@ -310,7 +309,7 @@ def _copy_to_trash(context: MoveContext, batch: RawBatch) -> int:
     return len(batch)
 
 
-def _remove_warm_documents(context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
+def _remove_warm_documents(context: MoveContext, connection: Connection, target: UnitSelection) -> int:
     """Remove the selected warm documents that are unchanged, and return their number.
 
     Warm versions that a hot document hides are removed too, but not counted. If the hot version has a different time,

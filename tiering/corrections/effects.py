@@ -1,32 +1,80 @@
-"""What a delete needs from a kind of dataset. tables.py and documents.py implement it, and unit.py calls it."""
+"""The steps of a delete or an update that differ between PostgreSQL tables and MongoDB collections.
+
+tables.py, documents.py and updates/effects.py implement these interfaces, and unit.py calls them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence, Set
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
 from tiering.corrections.plan import Span
-from tiering.corrections.request import DeleteRequest, DeleteSelection, TrashedRows
-from tiering.lifecycle import MoveContext
+from tiering.lifecycle import CorrectionRequest, MoveContext, RewriteEffects, UnitSelection
 from tiering.lifecycle.schema import ColumnLayout
-from tiering.model import Dataset, Unit
+from tiering.model import Dataset, TimeFormat, Unit
+from tiering.stores.ledger.columns import known_columns, without_timeline
+from tiering.stores.ledger.move_details import CorrectionDetails
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 
 
-class DeletionEffects(Protocol):
-    """The store-specific steps that delete rows from one unit, or undo the delete.
+@dataclass(frozen=True, slots=True)
+class TrashedRows:
+    """The rows that a delete removed from one time range, and that are kept for an undo.
 
-    `connection` is always an open transaction on the ledger's database.
+    `item` says where they are kept. `record` says where the time range is stored now, and is None if it is hot.
     """
 
+    context: MoveContext
+    item: TrashRecord
+    record: UnitRecord | None
+
+
+class RowEffects(RewriteEffects, Protocol):
+    """The steps that deletes and updates need besides the rewrite: saving the old rows, and changing the hot tier."""
+
+    def record_start(
+        self, context: MoveContext, connection: Connection, request: CorrectionRequest, target: UnitSelection
+    ) -> MoveRecord:
+        """Record what was selected and where the old rows will be saved, and write the audit trail."""
+        dataset = context.dataset
+        selected_count = len(target.keys) + target.hot_child_count
+        details = context.record.details | CorrectionDetails(selected_count=selected_count) | request.details
+        if dataset.time_format is not TimeFormat.DATE:  # an undo reads the trash by it
+            details |= CorrectionDetails(time_format=dataset.time_format, time_zone=dataset.time_zone)
+        audited = details.to_json()
+        audited.pop("update_digest", None)  # it is the hash of a statement that may name a person
+        identity, _ = known_columns(connection, dataset.name)
+        details |= CorrectionDetails(table_identity=without_timeline(identity))
+        context = context.with_record(context.advance(connection, context.record.state, details=details))
+        context.record_trash(connection, *self.locate_trash(context))
+        forget_samples(connection, context.unit)
+        context.audit(connection, self.action, **audited, reason=request.reason)
+        return context.record
+
+    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
+        """Return the database and the table or collection in which the old rows are saved for an undo."""
+
+    def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
+        """Delete or update the selected rows in the hot tier, saving the old rows for an undo. Return their number."""
+
+    def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
+        """Return whether an unfinished move to the warm tier has no rows left to move.
+
+        If so, the copies that the move has already made are handed to the cleanup job.
+        """
+
+
+class DeletionEffects(RowEffects, Protocol):
+    """The steps that delete rows from a table or a collection, and that undo the delete."""
+
     operation: str = "delete from"
-    """The operation's name in error messages."""
     action: str = "delete"
-    """The operation's name in the audit trail."""
     noun: str = "a delete"
 
     def describe_direct_delete(self, dataset: Dataset) -> str:
@@ -41,37 +89,14 @@ class DeletionEffects(Protocol):
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do any setup that cannot run later, while the delete's transactions hold their locks."""
 
-    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
-        """Return the store and the location that keep the unit's deleted rows."""
-
     def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
         """Return the bytes that deleted rows take in the hot store."""
 
-    def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+    def hash_row_versions(self, request: CorrectionRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the rows with these keys that can still change, so that a later write is not deleted."""
 
-    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
+    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[UnitSelection]) -> None:
         """Keep older versions of the selected rows in other units from reappearing."""
-
-    def rewrite_unit(
-        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
-    ) -> tuple[MoveRecord, int] | None:
-        """Write and verify a new version of the unit without the selected rows.
-
-        Return the move and the number of removed rows, or None if the unit contains none of the selected keys.
-        """
-
-    def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
-        """Record the rewritten unit in the ledger, or remove the unit's record if no rows remain."""
-
-    def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
-        """Move the hot rows that have not changed to the trash, and return how many."""
-
-    def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
-        """Return whether an unfinished move to the warm tier has no rows left to move.
-
-        If so, put the copies that the move has made in the trash.
-        """
 
     def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
         """Put deleted rows back into the hot store, and return their number for each dataset in `family`.

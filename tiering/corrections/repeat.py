@@ -5,11 +5,10 @@ from __future__ import annotations
 from datetime import datetime
 from functools import cache, partial
 
-from tiering.corrections.api import draw_delete_number
-from tiering.corrections.request import DeleteRequest, DeleteSelection
+from tiering.corrections.api import draw_correction_number
 from tiering.corrections.tables import TableDeletion, open_unit_rows
 from tiering.corrections.unit import delete_from_unit
-from tiering.lifecycle import MoveContext
+from tiering.lifecycle import CorrectionRequest, MoveContext, UnitSelection
 from tiering.lifecycle.schema import record_layout
 from tiering.model import Dataset
 from tiering.stores.ledger.records import MoveRecord
@@ -34,9 +33,9 @@ def repeat_delete(
     effects.prepare(stores, dataset, read_layout)
     with stores.hot.transaction("read", trash_table, read_only=True) as connection:
         keys = open_unit_rows(connection, dataset, move.unit, read_layout(dataset).live).read_keys(trash_table)
-    number = draw_delete_number(stores)
-    reason = f"repeats delete {move.details.delete_number}"
-    request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout)
+    number = draw_correction_number(stores)
+    reason = f"repeats delete {move.correction.number}"
+    request = CorrectionRequest(stores, dataset, number, now, actor, reason, read_layout)
     if record := stores.ledger.unit(dataset.name, move.unit.begin):
-        delete_from_unit(request, DeleteSelection(move.unit, keys, record, versions=frozenset()))
+        delete_from_unit(request, UnitSelection(move.unit, keys, record, versions=frozenset()))
     return not (has_older_hot_rows and effects.hash_row_versions(request, move.unit, keys))

@@ -15,11 +15,17 @@ import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.corrections.effects import DeletionEffects
+from tiering.corrections.effects import DeletionEffects, TrashedRows
 from tiering.corrections.plan import Span
-from tiering.corrections.request import DeleteRequest, DeleteSelection, TrashedRows
 from tiering.corrections.stores.postgres import KEYS, ROWS, UnitRows
-from tiering.lifecycle import MoveContext, fingerprint_relation, install_dataset, require_equal_fingerprints
+from tiering.lifecycle import (
+    CorrectionRequest,
+    MoveContext,
+    UnitSelection,
+    fingerprint_relation,
+    install_dataset,
+    require_equal_fingerprints,
+)
 from tiering.lifecycle.lake import FileRewrite, open_rewrite, warm_relation, write_verified_file
 from tiering.lifecycle.schema import (
     ColumnLayout,
@@ -37,11 +43,10 @@ from tiering.lifecycle.tables import (
     find_matching_positions,
     map_trashed_columns,
     open_stored_unit,
+    replace_unit_copy,
     select_positions,
     stage_kept_rows,
-    swap_unit_copy,
     trash_sealed_table,
-    withdraw_unit,
 )
 from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.migration import ChangeKind
@@ -92,7 +97,7 @@ class TableDeletion(DeletionEffects):
             tables = partitions.existing_relations(connection, [item.location for item in items])
             return sum(partitions.size_bytes(connection, table) for table in tables)
 
-    def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+    def hash_row_versions(self, request: CorrectionRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the hot, late and sealed rows that have these keys."""
         with request.stores.hot.transaction("delete from", unit.name) as connection:
             rows = open_unit_rows(
@@ -101,11 +106,11 @@ class TableDeletion(DeletionEffects):
             rows.load_keys(rows.hot_table, keys)
             return rows.hash_rows()
 
-    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
+    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[UnitSelection]) -> None:
         """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
 
     def rewrite_unit(
-        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
+        self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
         """Write and verify a copy of the unit without the selected rows, and save those rows in the trash.
 
@@ -123,24 +128,15 @@ class TableDeletion(DeletionEffects):
         return record, _copy_to_trash(context, deleted_rows.table)
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
-        """Replace the unit's old copy with the new copy, or remove its ledger record if no rows remain."""
-        store, trash_table = self.locate_trash(context)
-        with context.hot_transaction(connection) as hot:
-            trash.set_size(connection, store, trash_table, partitions.size_bytes(hot, trash_table))
-        stage = partitions.stage_table(context.unit, "rows")
-        _unit_rows(context, connection).drop_stage(partitions.stage_table(context.unit, "late"))
-        if context.record.row_count:
-            return swap_unit_copy(context, connection, old_copy, stage)
-        _unit_rows(context, connection).drop_stage(stage)
-        withdraw_unit(context, connection, old_copy)
-        return context.record
+        """Make the new copy the one that readers use. If no rows remain, remove the record of the time range."""
+        return commit_table_rewrite(context, connection, old_copy, _trash_table(context))
 
-    def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
+    def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
         """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
         with context.hot_transaction(connection) as hot:
             rows = _unit_rows(context, hot)
             rows.load_keys(rows.hot_table, target.keys)
-            if target.home:  # a refresh would compute this range without the rows that have moved
+            if target.record:  # a refresh would compute this range without the rows that have moved
                 skip_invalidation(hot)
             children = {}
             for child in datasets_in_batch(context.dataset)[1:]:
@@ -175,6 +171,16 @@ class TableDeletion(DeletionEffects):
             return [_restore_rows(connection, hot, trashed) for trashed in family]
 
 
+def commit_table_rewrite(
+    context: MoveContext, ledger: Connection, old_copy: UnitRecord, trash_table: str
+) -> MoveRecord:
+    """Commit the new copy that a delete or an update has written, and record the size of the saved old rows."""
+    with context.hot_transaction(ledger) as hot:
+        trash.set_size(ledger, "hot", trash_table, partitions.size_bytes(hot, trash_table))
+    _unit_rows(context, ledger).drop_stage(partitions.stage_table(context.unit, "late"))
+    return replace_unit_copy(context, ledger, old_copy)
+
+
 def _restore_rows(ledger: Connection, hot: Connection, trashed: TrashedRows) -> int:
     """Insert the deleted rows of one table, except those whose key is in any tier; return how many."""
     context = trashed.context
@@ -200,7 +206,7 @@ def _restore_rows(ledger: Connection, hot: Connection, trashed: TrashedRows) -> 
 
 
 @contextmanager
-def _connect_with_keys(context: MoveContext, target: DeleteSelection) -> Iterator[Connection]:
+def _connect_with_keys(context: MoveContext, target: UnitSelection) -> Iterator[Connection]:
     """Open a session in the warm database that has the selected keys in KEYS, for all its transactions."""
     subject = str(context.unit)
     with (
@@ -214,7 +220,7 @@ def _connect_with_keys(context: MoveContext, target: DeleteSelection) -> Iterato
 
 
 def divide_cold_rows(
-    context: MoveContext, target: DeleteSelection, rewrite: FileRewrite, selected_rows: Stage
+    context: MoveContext, target: UnitSelection, rewrite: FileRewrite, selected_rows: Stage
 ) -> Iterator[pa.RecordBatch] | None:
     """Return an iterator over the file's unselected rows, or None if the file contains no selected row.
 
@@ -237,7 +243,7 @@ def divide_cold_rows(
 
 
 def _rewrite_cold_unit(
-    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+    context: MoveContext, target: UnitSelection, old_copy: UnitRecord, deleted_rows: Stage
 ) -> MoveRecord | None:
     with open_rewrite(context, old_copy, context.stored_columns()) as rewrite:
         all_rows = rewrite.expected
@@ -250,7 +256,7 @@ def _rewrite_cold_unit(
 
 
 def divide_warm_rows(
-    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, selected_rows: Stage
+    context: MoveContext, target: UnitSelection, old_copy: UnitRecord, selected_rows: Stage
 ) -> tuple[Stage, int, int] | None:
     """Copy a warm unit's selected rows to a table, and the others to a new stage table.
 
@@ -274,7 +280,7 @@ def divide_warm_rows(
 
 
 def _rewrite_warm_unit(
-    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+    context: MoveContext, target: UnitSelection, old_copy: UnitRecord, deleted_rows: Stage
 ) -> MoveRecord | None:
     parts = divide_warm_rows(context, target, old_copy, deleted_rows)
     if parts is None:
@@ -323,4 +329,4 @@ def _copy_to_trash(context: MoveContext, deleted_table: str) -> int:
 
 
 def _trash_table(context: MoveContext) -> str:
-    return partitions.trash_table(context.unit, context.record.details.delete_number, "deleted")
+    return partitions.trash_table(context.unit, context.record.correction.number, "deleted")

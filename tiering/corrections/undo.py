@@ -15,7 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.corrections import plan
-from tiering.corrections.request import TrashedRows
+from tiering.corrections.effects import TrashedRows
 from tiering.corrections.unit import deletion_effects_of
 from tiering.lifecycle import (
     MoveContext,
@@ -31,7 +31,7 @@ from tiering.lifecycle.lake import require_readable
 from tiering.lifecycle.plan import has_deleted_rows
 from tiering.lifecycle.planning import require_dataset
 from tiering.lifecycle.schema import read_change_state, record_layout, require_not_replaced
-from tiering.model import Dataset, Form, State, Tier, Transition
+from tiering.model import Dataset, Form, State, Tier
 from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.columns import table_identity, without_timeline
@@ -70,7 +70,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
     for item, move in trashed_deletes:
         tier = tiers.get(item.begin, Tier.HOT)
         name = plan.unit_name(move.unit)
-        root_move = root_moves.get((item.begin, move.details.delete_number), move)
+        root_move = root_moves.get((item.begin, move.correction.number), move)
         interrupted_number = interrupted_numbers.get(item.begin)
         refusal = ""
         if move.move_id < discard_number:
@@ -82,26 +82,27 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
             refusal = (
                 "the deleted rows are from before `tiering discard`, and can be restored only if the discard is undone"
             )
-        elif root_tiers.get(item.begin) is Tier.EXPIRED and root_move.details.tier != Tier.EXPIRED:
+        elif root_tiers.get(item.begin) is Tier.EXPIRED and root_move.correction.tier != Tier.EXPIRED:
             refusal = "the time range has expired since; undo the expiry first"
-        elif interrupted_number and interrupted_number < move.details.delete_number:
+        elif interrupted_number and interrupted_number < move.correction.number:
             # Children reach the owner's table only together with their parents, so they must be back first.
             refusal = (
                 "an interrupted delete has removed the child rows; first run `tiering undo --delete "
                 f"{interrupted_number}`"
             )
-        warnings = [_EXPIRES_AGAIN] if move.details.expired_at else []
-        if interrupted_number == move.details.delete_number:
+        warnings = [_EXPIRES_AGAIN] if move.expiry.expired_at else []
+        if interrupted_number == move.correction.number:
             warnings.append("this delete was interrupted, so also undo any later delete that removed the parent rows")
-        if identity and not refusal and move.details.table_identity not in ("", identity):
+        if identity and not refusal and move.correction.table_identity not in ("", identity):
             # Not a refusal, because a table that was restored from a dump has a new identity too.
             warnings.append(f"{dataset.hot_table} was created or restored after the delete, and inherits these rows")
         until = None if holds.reason_for(move.unit) else add_span(item.trashed_at, stores.policies.undo_window)
         if until and item.keep_until:
             until = max(until, item.keep_until)
+        details = move.correction
         entry = UndoableMove(
-            name, item.begin, move.move_id, Transition.DELETE, item.trashed_at, tier, tier, move.details.selected_count,
-            until, refusal=refusal, delete=move.details.delete_number, warning="; ".join(warnings),
+            name, item.begin, move.move_id, move.transition, item.trashed_at, tier, tier, details.selected_count,
+            until, refusal=refusal, delete=details.number, warning="; ".join(warnings),
         )  # fmt: skip
         entries.append(entry)
     return sorted(entries, key=lambda entry: (entry.begin, entry.move_id))
@@ -114,7 +115,7 @@ def _read_trashed_deletes(
     trash = stores.ledger.trash(dataset.name)
     items = [item for item in trash if item.move_id and has_deleted_rows(item.location) and begin in (None, item.begin)]
     moves = stores.ledger.read_moves([item.move_id for item in items]) if items else []
-    return [(item, move) for item, move in zip(items, moves, strict=True) if not move.details.is_given_back]
+    return [(item, move) for item, move in zip(items, moves, strict=True) if not move.correction.is_undone]
 
 
 def _read_table_identity(stores: Stores, dataset: Dataset) -> str:
@@ -133,7 +134,7 @@ def _read_tiers(stores: Stores, dataset: Dataset) -> dict[datetime, Tier]:
 
 def _read_delete_moves(stores: Stores, dataset: Dataset, begin: datetime | None) -> DeleteMoves:
     moves = stores.ledger.moves(dataset.name, list(State), begin)
-    return {(move.unit.begin, move.details.delete_number): move for move in moves if move.details.delete_number}
+    return {(move.unit.begin, move.correction.number): move for move in moves if move.correction.number}
 
 
 def _find_interrupted_deletes(
@@ -145,7 +146,7 @@ def _find_interrupted_deletes(
         for item, move in _read_trashed_deletes(stores, child, begin):
             if move.details.undone_generation:  # cancelled before it took any, or the whole unit has been untiered
                 continue
-            number = move.details.delete_number
+            number = move.correction.number
             root_move = root_moves.get((item.begin, number))
             if root_move is None or root_move.state in OPEN_STATES or root_move.details.undone_generation:
                 numbers[item.begin] = min(number, numbers.get(item.begin, number))
@@ -198,9 +199,9 @@ def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
     Locks prevent the cleanup from removing the trash, and a move from changing the unit, in the meantime.
     """
     stores = context.stores
-    number = context.record.details.delete_number
-    if context.record.details.is_given_back:  # together with a relative
-        return context.record.details.restored_count
+    number = context.record.correction.number
+    if context.record.correction.is_undone:  # together with a relative
+        return context.record.correction.restored_count
     with stores.warm.transaction("undo", context.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         family = _lock_family_trash(context, connection)
         counts = deletion_effects_of(context.dataset).restore_deleted_rows(connection, list(family.values()))
@@ -222,7 +223,7 @@ def _lock_family_trash(context: MoveContext, connection: Connection) -> dict[str
         trashed = _lock_trash(context, connection, member)
         if trashed is None:
             # The sweep takes one table at a time, and children must not return without their parents.
-            if (begin, context.record.details.delete_number) in _read_delete_moves(context.stores, member, begin):
+            if (begin, context.record.correction.number) in _read_delete_moves(context.stores, member, begin):
                 raise errors.NotFound(
                     "undo",
                     context.unit.name,
@@ -247,7 +248,7 @@ def _lock_trash(context: MoveContext, connection: Connection, member: Dataset) -
         if not item.move_id or not has_deleted_rows(item.location):
             continue
         move = context.stores.ledger.read_move(item.move_id)
-        if move.details.delete_number == context.record.details.delete_number:
+        if move.correction.number == context.record.correction.number:
             takeover.take_unit(connection, unit, "undo")
             if record := read_unit(connection, unit):
                 require_readable(context.stores, record, context.now)

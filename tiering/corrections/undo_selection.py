@@ -135,8 +135,8 @@ def _list_standing_numbers(stores: Stores, dataset: Dataset) -> set[int | None]:
     for member in dataset.family:
         numbers.update(entry.delete for entry in list_deletes(stores, member))
     for _, move in list_update_trash(stores, dataset):
-        if not move.details.skipped_count:
-            numbers.add(move.details.delete_number)
+        if not move.update.skipped_count:
+            numbers.add(move.correction.number)
     return numbers
 
 

@@ -265,7 +265,7 @@ def _require_retired_sources(stores: Stores, dataset: Dataset) -> None:
     That cleanup needs the file that the erasure would destroy.
     """
     for move in stores.ledger.moves(dataset.name, [State.COMMITTED]):
-        if move.details.has_unretired_source:
+        if move.documents.has_unretired_source:
             raise errors.CommitConflict(
                 "erase from", move.unit.name, "the last move of this time range has not finished", RUN_AGAIN_HINT
             )

@@ -2,8 +2,11 @@ from . import api as api
 from .cache import CLIENT_NAME as CLIENT_NAME
 from .cache import TRUST_SECONDS as TRUST_SECONDS
 from .cache import invalidate_cache as invalidate_cache
-from .cancel import cancel_if_abandoned as cancel_if_abandoned
 from .cancel import cancel_move as cancel_move
+from .correction import CorrectionRequest as CorrectionRequest
+from .correction import RewriteEffects as RewriteEffects
+from .correction import UnitSelection as UnitSelection
+from .correction import correct_stored_copy as correct_stored_copy
 from .explain import DatasetExplanation as DatasetExplanation
 from .explain import UnitExplanation as UnitExplanation
 from .explain import explain_dataset as explain_dataset

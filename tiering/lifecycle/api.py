@@ -92,7 +92,7 @@ def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, ow
     marks.guard_move(stores, f"moves of {dataset.name}", (), advances=False)
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     # A delete stores neither its keys nor its condition, so its moves cannot be resumed.
-    deletes = [record for record in moves if record.transition is Transition.DELETE]
+    deletes = [record for record in moves if record.is_correction]
     for record in (*deletes, *find_emptied_moves(stores, dataset, moves)):
         cancel_if_abandoned(MoveContext(stores, dataset, record, now, owner))
     for record in moves:

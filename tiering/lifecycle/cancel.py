@@ -14,7 +14,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, Tier, Transition
 from tiering.model.buckets import is_object_url
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import ChunkExportDetails
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.objects.answers import is_class_refused
@@ -33,7 +33,7 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
     move = context.record
     effects = kind_of(context.dataset).undo
     record = read_unit(connection, move.unit)
-    if move.transition is not Transition.DELETE:
+    if not move.is_correction:
         effects.cancel(context, connection)
     # The target of an ARCHIVE is the unit's own object, which must not become trash.
     if is_object_url(move.target) and move.target != (record and record.location):
@@ -49,7 +49,7 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
 def cancel_outdated_move(context: MoveContext, reason: str) -> MoveRecord:
     """Cancel a leased move whose source has changed. Recording a `problem` makes the run plan the unit again."""
     log.warning("The move %s is starting again, because %s.", context.record, reason)
-    details = MoveDetails(outdated_at=context.now)
+    details = ChunkExportDetails(outdated_at=context.now)
     with context.commit() as connection:
         state = context.record.state
         record = context.advance(

@@ -24,7 +24,7 @@ from tiering.model import Dataset, Residence, State, StorageClass, Tier, Transit
 from tiering.model.text import plural
 from tiering.policy.spans import unit_bounds
 from tiering.stores.ledger import catalogue as backup_rows
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import StorageClassDetails
 from tiering.stores.ledger.objects import ObjectRecord, forget_objects, list_objects, put_objects
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
 from tiering.stores.ledger.survey import lease_owners, list_unit_records
@@ -188,14 +188,14 @@ class FileTransition(TransitionEffects):
                 source=stores.files.location(dataset.prefix),
                 row_count=len(records),
                 bytes_before=sum(record.size for record in records),
-                details=MoveDetails(storage_class=target_class, class_before=current_class),
+                details=StorageClassDetails(storage_class=target_class, class_before=current_class),
             )
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
         if context.record.transition is Transition.EXPIRE:
             return context.advance_and_commit(State.COPIED)
-        target_class = context.record.details.storage_class
+        target_class = context.record.class_change.storage_class
         pending_objects = []
         for record in _list_sealed_objects(context):
             if CLASS_RANKS[nearest_class(record.storage_class)] < CLASS_RANKS[target_class]:
@@ -218,7 +218,7 @@ class FileTransition(TransitionEffects):
         """
         if context.record.transition is Transition.EXPIRE:
             return context.advance_and_commit(State.VERIFIED)
-        target_class = context.record.details.storage_class
+        target_class = context.record.class_change.storage_class
         kept_objects: list[ObjectRecord] = []
         for chunk in _split_into_chunks(_list_sealed_objects(context)):
             checked_objects = _map_parallel(chunk, lambda record: _finish_class_change(context, record))
@@ -249,7 +249,7 @@ class FileTransition(TransitionEffects):
         from tiering.lifecycle.move_context import require_no_hold  # a slow import, which `survey` must not pay for
 
         record = context.record
-        details = context.record.details
+        details = record.class_change
         location = context.stores.files.location(context.dataset.prefix)
         new_class = details.storage_class
         with context.commit() as connection:

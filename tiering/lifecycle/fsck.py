@@ -372,7 +372,7 @@ class _DatasetCheck:
         cutoff = subtract_span(subtract_span(self.now, stores.policies.undo_window), stores.policies.grace)
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
         # These moves have recorded their trash, but create it only when they retire their source.
-        unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
+        unretired_ids = {move.move_id for move in moves if move.documents.has_unretired_source}
         needed_by_backups = find_needed_by_backups(
             stores, [item for item in items if item.trashed_at < cutoff], self.now
         )

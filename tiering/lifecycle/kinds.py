@@ -258,14 +258,14 @@ class _DocumentKind(DatasetKind):
         """
         ledger = context.stores.ledger
         for earlier in ledger.moves(context.dataset.name, [State.COMMITTED], context.unit.begin):
-            if earlier.details.has_unretired_source:
+            if earlier.documents.has_unretired_source:
                 with ledger.lease(earlier.move_id, context.owner) as record:
                     marks.guard_move(
                         context.stores, MoveStep.SEAL, self.changed_stores(context.with_record(record)), advances=True
                     )
                     self.retire_source(context.with_record(record))
                 # `retire_source` gives up without an error if documents stay locked.
-                if ledger.read_move(earlier.move_id).details.has_unretired_source:
+                if ledger.read_move(earlier.move_id).documents.has_unretired_source:
                     raise errors.CommitConflict(
                         "seal",
                         str(context.record),
@@ -282,14 +282,14 @@ class _DocumentKind(DatasetKind):
         self, stores: Stores, dataset: Dataset, now: datetime, owner: str, repeat_commit: Callable[[int], object]
     ) -> int:
         committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
-        unretired = [record for record in committed if record.details.has_unretired_source]
+        unretired = [record for record in committed if record.documents.has_unretired_source]
         for record in unretired:
             repeat_commit(record.move_id)
         return len(unretired)
 
     def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
         moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
-        return any(move.details.has_unretired_source for move in moves)
+        return any(move.documents.has_unretired_source for move in moves)
 
     def find_missing_warm_copies(
         self, stores: Stores, dataset: Dataset, warm_records: Sequence[UnitRecord]

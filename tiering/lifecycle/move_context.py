@@ -159,7 +159,7 @@ class MoveContext:
 
     def record_trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
         """Record a superseded copy for the sweep, in the commit's transaction."""
-        keep_until = self.record.details.keep_until
+        keep_until = self.record.expiry.keep_until
         self.stores.ledger.put_trash(connection, self.record, store, location, size_bytes, self.now, keep_until)
 
     def trash_partition(self, connection: Connection, unit: UnitRecord, kind: str) -> None:

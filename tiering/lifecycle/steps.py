@@ -222,7 +222,7 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
     if not isinstance(lease, MoveRecord):
         raise lease
     # A delete has opened this move since the caller planned. Only that delete knows which rows to remove.
-    if lease.transition is Transition.DELETE and lease.state in OPEN_STATES:
+    if lease.is_correction and lease.state in OPEN_STATES:
         raise errors.LeaseHeld(
             "move",
             str(lease.unit),

@@ -63,11 +63,14 @@ class StorageClass(StrEnum):
 
 
 class Transition(StrEnum):
-    """The kind of a move, such as from the hot tier to the warm tier.
+    """The kind of a move as it is planned, stored and shown in JSON, such as from the hot tier to the warm tier.
 
-    `MERGE` adds late rows (a new generation) to a unit that was already moved. `ARCHIVE` moves a unit's objects to the
-    next colder storage class. `DELETE` removes rows from a unit, and `UNTIER` makes a unit hot again. The last two run
-    only on request and are never planned.
+    - `MERGE` adds newly written rows to a time range that was already moved.
+    - `ARCHIVE` gives S3 objects the next colder storage class.
+    - `CORRECTION` deletes, updates or converts rows. `DELETE` is its released name.
+    - `UNTIER` moves rows back to the hot tier.
+
+    The last two run only on request, and are never planned.
     """
 
     HOT_TO_WARM = "hot-to-warm"
@@ -76,7 +79,7 @@ class Transition(StrEnum):
     WARM_TO_COLD = "warm-to-cold"
     ARCHIVE = "archive"
     EXPIRE = "expire"
-    DELETE = "delete"
+    DELETE = CORRECTION = "delete"
     UNTIER = "untier"
 
 

@@ -168,7 +168,7 @@ class Inspector:
         verdict.broken += [
             f"{move} is left {move.state}"
             for move in moves
-            if move.state in OPEN_STATES or move.details.has_unretired_source
+            if move.state in OPEN_STATES or move.documents.has_unretired_source
         ]
 
     def _compare_catalogs(self, verdict: Verdict) -> None:

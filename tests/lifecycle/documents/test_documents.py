@@ -21,7 +21,7 @@ from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.policy.spans import add_span, unit_bounds
 from tiering.settings import Settings
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails
 
 STEPS = tuple(MoveStep)
 TWO_DATABASES = pytest.mark.parametrize("world", ["fresh_two_database_settings"], indirect=True)
@@ -130,7 +130,9 @@ def test_next_run_retires_the_source_after_a_crash(world: InstalledCollection) -
         lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
     record = world.stores.ledger.read_move(move_id)
     with world.stores.ledger.lease(move_id, "test") as leased:
-        world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
+        world.stores.ledger.advance_and_commit(
+            leased, State.COMMITTED, details=DocumentDetails(has_unretired_source=True)
+        )
     world.insert(articles[:50])
     assert record.state is State.COMMITTED
     assert world.seen() == raw(articles)

@@ -25,7 +25,7 @@ from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import State, Tier, Transition
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +106,7 @@ def test_late_documents_do_not_hide_an_incomplete_trash_from_an_undo(world, is_u
     (trash,) = world.hot.database.list_collection_names(filter={"name": {"$regex": "^trash_"}})
     world.hot.database[trash].delete_one({})
     with world.stores.ledger.lease(world.stores.ledger.moves("news", [State.COMMITTED])[0].move_id, "test") as record:
-        details = MoveDetails(has_unretired_source=is_unfinished)
+        details = DocumentDetails(has_unretired_source=is_unfinished)
         world.stores.ledger.advance_and_commit(record, State.COMMITTED, details=details)
     with pytest.raises(errors.CorruptCopy, match="lacks 1 document"):
         return_unit(world.stores, world.dataset, DAY, NOW, "test", "a mistake")
@@ -202,7 +202,7 @@ def test_finishing_a_move_does_not_hold_its_journal_in_memory(world):
         entry = {"unit": unit.name, "move": move_id, "ids": hashes}
         world.hot.database.tiering_moves.insert_many([entry | {"kind": kind} for kind in ("copied", "removed")])
     with world.stores.ledger.lease(move_id, "test") as record:
-        details = MoveDetails(has_unretired_source=True)
+        details = DocumentDetails(has_unretired_source=True)
         unfinished = world.stores.ledger.advance_and_commit(record, State.COMMITTED, details=details)
         tracemalloc.start()
         try:

@@ -22,7 +22,7 @@ from tiering.lifecycle.sweep import run_sweep
 from tiering.model import State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails
 
 STEPS = tuple(MoveStep)
 
@@ -36,7 +36,9 @@ def world(fresh_settings: Settings) -> Iterator[InstalledCollection]:
 def unsettled(world: InstalledCollection, move_id: int) -> None:
     """Simulate a crash after a committed move's source was retired but before that was recorded."""
     with world.stores.ledger.lease(move_id, "died") as leased:
-        world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
+        world.stores.ledger.advance_and_commit(
+            leased, State.COMMITTED, details=DocumentDetails(has_unretired_source=True)
+        )
 
 
 @pytest.mark.slow
@@ -55,7 +57,9 @@ def test_retiring_an_old_merge_removes_nothing_from_its_unit_once_that_is_cold(
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
     for step in STEPS[:3]:
         lifecycle.run_moves(world.stores, [move_id], NOW, "second", [step])
-    assert world.stores.ledger.read_move(merge).details.has_unretired_source is None, "retired before the unit moves on"
+    assert world.stores.ledger.read_move(merge).documents.has_unretired_source is None, (
+        "retired before the unit moves on"
+    )
     unsettled(world, merge)
     articles[0]["title"] = "changed in the warm collection while it was copied"
     world.warm.replace_one({"_id": articles[0]["_id"]}, articles[0])

@@ -15,7 +15,7 @@ from tiering.lifecycle.sweep import run_sweep
 from tiering.lifecycle.undo.undo_unit import return_to_superseded, return_unit
 from tiering.model import Span, State, Tier, Transition
 from tiering.query.api import query
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails
 
 DAY = days_ago(300)
 LATER = NOW + timedelta(days=30)
@@ -183,7 +183,7 @@ def test_retiring_a_source_again_loses_no_trash(world):
     (move,) = [
         m for m in world.stores.ledger.moves("news", [State.COMMITTED]) if m.transition is Transition.WARM_TO_COLD
     ]
-    world.stores.ledger.advance_and_commit(move, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
+    world.stores.ledger.advance_and_commit(move, State.COMMITTED, details=DocumentDetails(has_unretired_source=True))
     assert [one.is_kept for one in run_sweep(world.stores, LATER, "test") if one.store == "documents"] == [True]
     assert lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "next") == 1
     assert (world.left(world.warm), list(trash(world).values())) == (0, [20])

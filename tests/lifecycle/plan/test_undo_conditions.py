@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 
 from tests.support.builders import NOW, unit
+from tests.support.move_details import move_details
 from tiering.lifecycle.plan.undo import plan_rescue, plan_undo
 from tiering.model import Form, State, Tier, Transition
-from tiering.stores.ledger.move_details import MoveDetails, SupersededCopy
+from tiering.stores.ledger.move_details import SupersededCopy
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 
 WARM = UnitRecord(unit(), Tier.WARM, "warm.bars", False, 1, 1)
@@ -15,7 +16,7 @@ BEFORE = SupersededCopy(tier=Tier.WARM, row_count=1)
 
 
 def move(move_id, transition, target="warm.bars", **details):
-    fields = (Transition(transition), State.COMMITTED, "", target, MoveDetails(**details))
+    fields = (Transition(transition), State.COMMITTED, "", target, move_details(**details))
     return MoveRecord(move_id, WARM.unit, *fields, 0, 0, 0, 0, {}, "", "", 0)
 
 
@@ -54,7 +55,7 @@ def test_an_outdated_hot_copy_does_not_return(record, moves):
 
 
 def test_a_rescue_reports_lost_merges_and_revived_deletes():
-    moves = [FIRST_MOVE, move(2, "merge"), move(3, "delete", superseded=BEFORE, delete_number=7)]
+    moves = [FIRST_MOVE, move(2, "merge"), move(3, "delete", superseded=BEFORE, number=7)]
     plan = plan_rescue(Form.TABLE, WARM, moves, [HOT_COPY, trash(3, "hot", "tier_trash.bars_m3_deleted")])
     assert plan.items == [HOT_COPY]
     assert plan.lacks_late

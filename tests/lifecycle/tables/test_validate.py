@@ -183,7 +183,7 @@ def test_check_step_writes_the_object_that_is_committed(world: InstalledTable) -
     assert (record.state, record.row_count) == (State.SEALED, 60)
     (key,) = stored(world)
     assert (
-        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])[0].record.details.object_key
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])[0].record.lake_file.object_key
         == key
     )
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED

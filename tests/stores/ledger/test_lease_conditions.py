@@ -68,12 +68,12 @@ def test_a_move_that_has_changed_is_not_committed(ledger, database, change):
     ("erasure", "QUARANTINED", "QUARANTINED"), ("reconcile", "QUARANTINED", "QUARANTINED"),
 ])  # fmt: skip
 def test_a_move_whose_copy_is_outdated_validates_and_copies_again(ledger, name, before, after):
-    move = ledger.add_move(before, is_checked=True, partition="app.january")
+    move = ledger.add_move(before, is_checked=True, name="app.january")
     TAKEOVERS[name](ledger, move)
     move = ledger.reread(move)
     assert move.state == after
     assert not move.details.is_checked
-    assert move.details.partition == "app.january"
+    assert move.partition.name == "app.january"
 
 
 @pytest.mark.parametrize("name", ["erasure", "reconcile", "release"])
@@ -93,7 +93,7 @@ def test_a_forced_release_leaves_other_units_in_quarantine(ledger):
 def test_after_a_restore_a_committed_move_no_longer_removes_its_source(ledger, database):
     move = ledger.add_move(has_unretired_source=True)
     database.call(takeover.restart_moves, ["events"])
-    assert not ledger.reread(move).details.has_unretired_source
+    assert not ledger.reread(move).documents.has_unretired_source
 
 
 @pytest.mark.parametrize("state", OPEN_STATES)

@@ -8,7 +8,7 @@ from tests.stores.ledger.rows import FAR_FUTURE, FOREIGN, LATER, NEIGHBOURS, TIC
 from tests.support.builders import NOW
 from tiering.stores.ledger import definitions, expiries, lake_catalog, reconciliation, takeover, trash
 from tiering.stores.ledger.compacted import CompactedFile, put_compacted
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import ExpiryDetails
 
 
 def test_trash_is_due_only_after_its_time_and_in_its_dataset(ledger, database):
@@ -137,12 +137,12 @@ def test_an_untier_undoes_no_delete(ledger, database):
     merge = ledger.add_move(has_unretired_source=True)
     database.call(takeover.mark_moves_undone, UNIT)
     assert list(map(ledger.reread, others)) == others
-    assert not ledger.reread(merge).details.has_unretired_source
+    assert not ledger.reread(merge).documents.has_unretired_source
 
 
 def test_restored_rows_release_only_the_trash_of_their_delete(ledger, database):
     for number in (1, 2):
-        move = ledger.add_move(transition="delete", delete_number=number)
+        move = ledger.add_move(transition="delete", number=number)
         ledger.add_trash(move, f"delete {number}", keep_until=FAR_FUTURE)
     database.call(takeover.mark_rows_restored, move, 1)
     assert ledger.kept_locations() == ["delete 1"]
@@ -162,7 +162,7 @@ def test_accepting_expiries_keeps_other_trash(ledger, database):
     ledger.add_trash(UNIT, "reconciled", keep_until=FAR_FUTURE)
     database.call(expiries.accept_expiries, "events")
     assert ledger.kept_locations() == ["orders", "reconciled"]
-    assert not ledger.reread(move).details.is_accepted
+    assert not ledger.reread(move).expiry.is_accepted
 
 
 def test_swept_expiries_count_towards_an_excess(ledger, database):
@@ -175,8 +175,8 @@ def test_swept_expiries_count_towards_an_excess(ledger, database):
 
 def test_a_resumed_expiry_learns_that_it_is_unusual(ledger, database):
     move = ledger.add_move("VERIFIED", "expire")
-    database.call(expiries.update_open_expiries, "events", MoveDetails(keep_until=NOW))
-    assert ledger.reread(move).details.keep_until == NOW
+    database.call(expiries.update_open_expiries, "events", ExpiryDetails(keep_until=NOW))
+    assert ledger.reread(move).expiry.keep_until == NOW
 
 
 def test_an_undone_or_foreign_discard_does_not_count(ledger, database):

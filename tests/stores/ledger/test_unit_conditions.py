@@ -53,7 +53,7 @@ def add_failed_result(database, move):
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_change_of_one_unit_leaves_its_neighbours(ledger, database, name):
     for unit in (*NEIGHBOURS, UNIT):
-        move = ledger.add_move("COPIED", unit=unit, delete_number=1)
+        move = ledger.add_move("COPIED", unit=unit, number=1)
         ledger.add_unit(unit, "warm")
         ledger.add_trash(move, unit.name, keep_until=FAR_FUTURE)
         ledger.add_read_copy(unit)

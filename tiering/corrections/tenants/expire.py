@@ -16,6 +16,7 @@ from functools import partial
 
 from tiering import errors
 from tiering.corrections import api as corrections
+from tiering.corrections.api import KeysByUnit
 from tiering.corrections.plan import SelectedKeys, Span
 from tiering.corrections.tenants import plan, search
 from tiering.corrections.unit import deletion_effects_of
@@ -32,7 +33,7 @@ from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST
 from tiering.stores.ledger import searches
 from tiering.stores.ledger.audit import audit_position
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import ExpiryDetails
 from tiering.stores.ledger.records import UNUSUAL_KEEP
 from tiering.stores.ledger.tenant_indexes import put_tenant_index, read_tenant_index
 from tiering.stores.ledger.trash import server_time
@@ -106,7 +107,7 @@ class _ExpiryRun:
     due_tenants: set[str] = field(default_factory=set)
     needed_counts: Counter[str] = field(default_factory=Counter)
     """By unit, the due rows that stay because other rows refer to them."""
-    postponed: list[tuple[plan.DueUnit, Span, corrections.KeysByUnit]] = field(default_factory=list)
+    postponed: list[tuple[plan.DueUnit, Span, KeysByUnit]] = field(default_factory=list)
     """The referenced rows that get a second try, because the rows that refer to them may be due as well."""
     postponed_count: int = 0
 
@@ -235,11 +236,15 @@ class _ExpiryRun:
         if self.dataset.form is Form.TABLE:
             # After a table was replaced or truncated, the lookup may have other tenants under the moved rows' values.
             require_converted(self.stores, self.dataset, operation=search.OPERATION)
-        details = MoveDetails(delete_number=corrections.draw_delete_number(self.stores), expired_at=self.now)
+        number = corrections.draw_correction_number(self.stores)
+        expiry = ExpiryDetails(expired_at=self.now)
         if unusual_reason:
             with self.stores.warm.transaction("review the expiry of", name) as connection:
-                details |= MoveDetails(unusual_reason=unusual_reason, keep_until=server_time(connection) + UNUSUAL_KEEP)
-                append_audit(connection, self.actor, "unusual-expiry", name, None, details.to_json())
+                keep_until = server_time(connection) + UNUSUAL_KEEP
+                expiry = ExpiryDetails(expired_at=self.now, unusual_reason=unusual_reason, keep_until=keep_until)
+                append_audit(
+                    connection, self.actor, "unusual-expiry", name, None, {"delete": number} | expiry.to_json()
+                )
         for due in due_units:
             if self._is_trash_full():
                 self.result.waiting[due.unit.name] = (
@@ -248,15 +253,15 @@ class _ExpiryRun:
                 continue
             with _report_errors(self.result, due.unit.name):
                 for span in due.split():
-                    self._delete_range(due, span, details)
+                    self._delete_range(due, span, number, expiry)
         for due, span, keys in reversed(self.postponed):  # a chain of replies goes from its newest end
             with _report_errors(self.result, due.unit.name):
-                self._delete_range(due, span, details, keys)
+                self._delete_range(due, span, number, expiry, keys)
         if unusual_reason and self.result.rows:
             self.result.warnings.append(
                 f"The expiry of {name} is unusual: {unusual_reason}. A copy of the expired rows is kept until "
-                f"{details.keep_until:%Y-%m-%d}. If the expiry is a mistake, correct the retentions and run "
-                f"`tiering undo --delete {details.delete_number}`. If it is intended, run `tiering sweep "
+                f"{expiry.keep_until:%Y-%m-%d}. If the expiry is a mistake, correct the retentions and run "
+                f"`tiering undo --delete {number}`. If it is intended, run `tiering sweep "
                 f"--accept-expiry {name}`."
             )
 
@@ -275,7 +280,7 @@ class _ExpiryRun:
         return size_bytes >= budget_bytes
 
     def _delete_range(
-        self, due: plan.DueUnit, span: Span, details: MoveDetails, postponed_keys: corrections.KeysByUnit | None = None
+        self, due: plan.DueUnit, span: Span, number: int, expiry: ExpiryDetails, postponed: KeysByUnit | None = None
     ) -> None:
         unit = due.unit
         stores = self.stores
@@ -287,26 +292,28 @@ class _ExpiryRun:
         def find_keys(_: Span | None) -> SelectedKeys:
             return search.find_tenant_keys(stores, self.dataset, self.rule.column, tenants, span, self.moved_at)
 
-        if postponed_keys:
+        if postponed:
             selection = corrections.select_rows(stores, self.dataset, lambda _: iter(()), span)
             # They were hot rows, but may have changed and moved since their search.
-            selection = replace(selection, find=find_keys, keys=postponed_keys, had_late_rows=True)
+            selection = replace(selection, find=find_keys, keys=postponed, had_late_rows=True)
         else:
             selection = corrections.select_rows(stores, self.dataset, find_keys, span)
             selection = replace(selection, had_late_rows=due.has_late_rows)
         keys = selection.keys
         if self.dataset.form is Form.TABLE:
-            keys = self._leave_out_needed_rows(due, span, keys, may_postpone=not postponed_keys)
+            keys = self._leave_out_needed_rows(due, span, keys, may_postpone=not postponed)
         recheck = partial(search.recheck_tenant_keys, stores, self.dataset, self.rule.column, set(tenants))
         selection = replace(selection, keys=keys, recheck=recheck)
-        deleted = corrections.delete(stores, selection, self.moved_at, self.actor, "tenant retention", details=details)
+        deleted = corrections.delete(
+            stores, selection, self.moved_at, self.actor, "tenant retention", number=number, expiry=expiry
+        )
         if deleted.row_count:
             self.result.number = deleted.number
             self.result.rows[unit.name] = self.result.rows.get(unit.name, 0) + deleted.row_count
 
     def _leave_out_needed_rows(
-        self, due: plan.DueUnit, span: Span, keys_by_unit: corrections.KeysByUnit, *, may_postpone: bool
-    ) -> corrections.KeysByUnit:
+        self, due: plan.DueUnit, span: Span, keys_by_unit: KeysByUnit, *, may_postpone: bool
+    ) -> KeysByUnit:
         """Remove from the selection the rows that other rows refer to by a foreign key.
 
         An ON DELETE action would change the referring rows, and an undo could not revert that.

@@ -23,7 +23,6 @@ from tiering import errors
 from tiering.corrections import api as corrections
 from tiering.corrections.condition import TooManyRows, too_many_rows_error
 from tiering.corrections.plan import Deleted, SkippedRows, span_of
-from tiering.corrections.request import DeleteRequest
 from tiering.corrections.stores.update_checks import (
     RowChange,
     plan_change,
@@ -35,7 +34,7 @@ from tiering.corrections.stores.update_triggers import TriggerChoice
 from tiering.corrections.tables import TableDeletion
 from tiering.corrections.updates.effects import open_update_trash, update_unit
 from tiering.corrections.updates.search import UpdateSearch
-from tiering.lifecycle import Operation, begin_operation, invalidate_cache
+from tiering.lifecycle import CorrectionRequest, Operation, begin_operation, invalidate_cache
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.plan import has_updated_rows
@@ -55,7 +54,7 @@ from tiering.policy.spans import add_span
 from tiering.query.postgres.api import list_tiered_tables
 from tiering.stores.ledger import table_evidence
 from tiering.stores.ledger.audit import list_audit_details
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DetailsRecord, UpdateDetails
 from tiering.stores.ledger.reconciliation import unreported_audit_rows
 from tiering.stores.ledger.records import MoveRecord, TrashRecord
 from tiering.stores.ledger.sql_settings import read_sql_settings
@@ -145,12 +144,12 @@ def select_update(
     with stores.hot.transaction("update", dataset.name) as connection:
         change = without_sensitive_checks(connection, dataset, change, settings)
     search = UpdateSearch(stores, dataset, statement.condition, now, change, number is None, settings=settings)
-    done_moves = [move for move in standing_moves if move.details.delete_number == number]
+    done_moves = [move for move in standing_moves if move.correction.number == number]
     set_ids = {column.field_id for column in change.columns if column.name in statement.expressions}
-    skipping_moves = [m for m in standing_moves if m.details.skipped_count and set_ids & {*m.details.updated_field_ids}]
+    skipping_moves = [m for m in standing_moves if m.update.skipped_count and set_ids & {*m.update.updated_field_ids}]
     # The search also finds the rows that are left out below, and those do not count.
-    spare_count = sum(move.details.selected_count for move in done_moves)
-    spare_count += sum(move.details.skipped_count for move in skipping_moves)
+    spare_count = sum(move.correction.selected_count for move in done_moves)
+    spare_count += sum(move.update.skipped_count for move in skipping_moves)
     search_max = None if rows_max is None else rows_max + spare_count
     try:
         rows = corrections.find_rows(stores, dataset, partial(search.find_keys, rows_max=search_max))
@@ -168,7 +167,7 @@ def _choose_settings(
 ) -> SqlSettings:
     """Return the installation's settings, or those of the interrupted update that this statement continues."""
     update = read_change_state(stores, dataset).open_update
-    has_begun = update and any(move.details.delete_number == update.number for move in standing_moves)
+    has_begun = update and any(move.correction.number == update.number for move in standing_moves)
     if update and has_begun and update.digest == statement.digest(update.number):
         return SqlSettings(update.times, update.times)
     return read_sql_settings(stores.hot, stores.warm)
@@ -211,24 +210,24 @@ def _require_valid_change(
 def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStatement, change: RowChange) -> int | None:
     """Raise if rows could be changed twice. Return the number of the open update if this statement continues it."""
     moves = list_standing_moves(stores, dataset)
-    digests = {move.details.delete_number: move.details.update_digest for move in moves}
+    digests = {move.correction.number: move.update.update_digest for move in moves}
     update = read_change_state(stores, dataset).open_update
     if update and update.number in digests:
         cause = _find_obstacle(stores, dataset, statement, change, update)
         if cause is None:
             return update.number
         # One that can be neither continued nor undone, because its trash is gone, must not block all others.
-        if any(move.details.delete_number == update.number for _, move in list_update_trash(stores, dataset)):
+        if any(move.correction.number == update.number for _, move in list_update_trash(stores, dataset)):
             hint = f"Run `tiering undo --update {update.number}`, and then run this command again."
             if update.digest not in ("", statement.digest(update.number)):
                 hint += " Or finish that update first, by repeating it with the same --set, --where and --reason."
             raise errors.AlreadyExists("update", dataset.name, cause, hint)
     # If only the rows that an undo has skipped are left of an update, its trash tells them from the others.
-    trashed_units = {(move.details.delete_number, move.unit.begin) for _, move in list_update_trash(stores, dataset)}
+    trashed_units = {(move.correction.number, move.unit.begin) for _, move in list_update_trash(stores, dataset)}
     digests = {}
     for move in moves:
-        if not (move.details.skipped_count and (move.details.delete_number, move.unit.begin) in trashed_units):
-            digests[move.details.delete_number] = move.details.update_digest
+        if not (move.update.skipped_count and (move.correction.number, move.unit.begin) in trashed_units):
+            digests[move.correction.number] = move.update.update_digest
     for number, digest in digests.items():
         if digest == statement.digest(number):
             raise _describe_repetition(stores, dataset, number)
@@ -237,8 +236,8 @@ def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStat
 
 def _describe_repetition(stores: Stores, dataset: Dataset, number: int) -> errors.AlreadyExists:
     moves = stores.ledger.moves(dataset.name, list(State))
-    own_details = [move.details for move in moves if move.details.delete_number == number]
-    is_partly_undone = any(details.is_given_back or details.skipped_count for details in own_details)
+    own_moves = [move for move in moves if move.correction.number == number]
+    is_partly_undone = any(move.correction.is_undone or move.update.skipped_count for move in own_moves)
     # An undo closes an interrupted update even if every unit refuses it, so only the audit trail knows its end.
     with stores.warm.transaction("update", dataset.name, read_only=True) as connection:
         has_finished = any(details["update"] == number for _, details in list_audit_details(connection, "update-done"))
@@ -277,7 +276,7 @@ def _find_obstacle(
 def list_standing_moves(stores: Stores, dataset: Dataset) -> list[MoveRecord]:
     """List the moves of the updates that have not been undone."""
     moves = stores.ledger.moves(dataset.name, list(State))
-    return [move for move in moves if move.details.update_digest and not move.details.is_given_back]
+    return [move for move in moves if move.update.update_digest and not move.correction.is_undone]
 
 
 def list_update_trash(stores: Stores, dataset: Dataset) -> list[tuple[TrashRecord, MoveRecord]]:
@@ -302,7 +301,7 @@ def _without_changed_rows(
         return selection
     dataset = selection.dataset
     columns = read_layout(stores, dataset).live
-    units = {(move.details.delete_number, move.unit.begin): move.unit for move in moves}
+    units = {(move.correction.number, move.unit.begin): move.unit for move in moves}
     with stores.hot.transaction("update", dataset.name) as connection:
         trashes = []
         for (number, _), unit in units.items():
@@ -325,7 +324,7 @@ def _apply_skipped_choice(
     other_rows = _without_changed_rows(stores, selection, moves)
     skipped_count = selection.summary().row_count - other_rows.summary().row_count
     if skipped_count and statement.skipped_rows is None:
-        numbers = " or ".join(map(str, sorted({move.details.delete_number for move in moves})))
+        numbers = " or ".join(map(str, sorted({move.correction.number for move in moves})))
         cause = f"the undo of update {numbers} had to skip {plural(skipped_count, 'selected row')}"
         hint = (
             "The skipped rows may still contain the result of that earlier update, so this update could change "
@@ -356,16 +355,16 @@ def update_rows(
         # The selection was made without the lock, perhaps before a long wait for a confirmation.
         number = _require_not_applied(stores, dataset, statement, selected.search.change)
         corrections.require_unprotected(stores, selection, now, "update")
-        require_all_readable(stores, corrections.list_cold_records(selection.keys, selection.homes), now)
+        require_all_readable(stores, corrections.list_cold_records(selection.keys, selection.records), now)
         if not (selection.keys or number):
             return selection.summary()
         request = prepare_request(stores, dataset, number, now, actor, statement.reason)
         change = _require_valid_change(stores, dataset, statement, selected.search.settings.used)
         digest = statement.digest(request.number)
         set_ids = tuple(column.field_id for column in change.columns if column.name in change.expressions)
-        move_details = MoveDetails(updated_field_ids=set_ids, update_digest=digest)
+        move_details: DetailsRecord = UpdateDetails(updated_field_ids=set_ids, update_digest=digest)
         if change.trigger_names:
-            move_details |= MoveDetails(suppressed_triggers=change.trigger_names)
+            move_details |= UpdateDetails(suppressed_triggers=change.trigger_names)
         request = replace(request, details=move_details)
         changed_ids = frozenset(column.field_id for column in change.columns)
         columns = _describe_columns(request.read_layout(dataset))
@@ -386,7 +385,7 @@ def update_rows(
 
 def prepare_request(
     stores: Stores, dataset: Dataset, number: int | None, now: datetime, actor: str, reason: str
-) -> DeleteRequest:
+) -> CorrectionRequest:
     """Prepare a table for an update or its undo, and return the request.
 
     Raises IncompatibleColumns if a migration has not been applied to the moved rows.
@@ -396,8 +395,8 @@ def prepare_request(
     read_cached_layout = cache(partial(record_layout, stores, actor=actor))
     TableDeletion().prepare(stores, dataset, read_cached_layout)
     require_not_replaced(stores, dataset, "update")
-    number = number or corrections.draw_delete_number(stores)
-    return DeleteRequest(stores, dataset, number, now, actor, reason, read_cached_layout)
+    number = number or corrections.draw_correction_number(stores)
+    return CorrectionRequest(stores, dataset, number, now, actor, reason, read_cached_layout)
 
 
 def set_open_update(

@@ -15,12 +15,18 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.corrections.request import DeleteRequest, DeleteSelection
+from tiering.corrections.effects import RowEffects
 from tiering.corrections.stores.update_checks import RowChange
 from tiering.corrections.stores.update_rows import UpdateTrash
-from tiering.corrections.tables import TableDeletion, divide_cold_rows, divide_warm_rows, fingerprint_stored_rows
+from tiering.corrections.tables import commit_table_rewrite, divide_cold_rows, divide_warm_rows, fingerprint_stored_rows
 from tiering.corrections.unit import change_unit
-from tiering.lifecycle import MoveContext, compared_columns, require_equal_fingerprints
+from tiering.lifecycle import (
+    CorrectionRequest,
+    MoveContext,
+    UnitSelection,
+    compared_columns,
+    require_equal_fingerprints,
+)
 from tiering.lifecycle.lake import (
     add_partial_fingerprint,
     open_rewrite,
@@ -49,7 +55,7 @@ class _RowsHidden(errors.TransientError):
 
 
 def update_unit(
-    request: DeleteRequest, unit: Unit, keys: set[bytes], change: RowChange, *, reaches_hot: bool = True
+    request: CorrectionRequest, unit: Unit, keys: set[bytes], change: RowChange, *, reaches_hot: bool = True
 ) -> int:
     """Update the unit's rows that have one of `keys` and satisfy the condition, and return their number.
 
@@ -64,9 +70,7 @@ def update_unit(
     for _ in range(ROUNDS):
         record = request.stores.ledger.unit(request.dataset.name, unit.begin)
         try:
-            count, is_complete = change_unit(
-                request, DeleteSelection(unit, keys, record, versions), TableUpdate(change)
-            )
+            count, is_complete = change_unit(request, UnitSelection(unit, keys, record, versions), TableUpdate(change))
         except _RowsHidden:
             continue
         total_count += count
@@ -84,20 +88,20 @@ def open_update_trash(
     """Build the UpdateTrash of update `number` for one unit. `columns` are the columns of the hot table."""
     committed_ids = [0]
     for move in stores.ledger.moves(dataset.name, [State.COMMITTED, State.RECLAIMED], unit.begin):
-        if move.details.delete_number == number and move.details.superseded:
+        if move.correction.number == number and move.details.superseded:
             committed_ids.append(move.move_id)
     table = partitions.trash_table(unit, number, "updated")
     return UpdateTrash(hot, dataset, unit, [column.name for column in columns], dataset.key, table, committed_ids)
 
 
 def _open_trash(context: MoveContext, hot: Connection) -> UpdateTrash:
-    number = context.record.details.delete_number
+    number = context.record.correction.number
     return open_update_trash(context.stores, hot, context.dataset, context.unit, number, context.columns())
 
 
 @dataclass
-class TableUpdate(TableDeletion):
-    """Reuses the steps of a table delete to update the selected rows instead of removing them.
+class TableUpdate(RowEffects):
+    """The steps that update the selected rows of a table in one time range.
 
     `stored_count` is the number of rows that the last rewrite changed.
     """
@@ -111,10 +115,10 @@ class TableUpdate(TableDeletion):
 
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:
         """Return the store and the name of the table that keeps the unit's old and new values."""
-        return "hot", partitions.trash_table(context.unit, context.record.details.delete_number, "updated")
+        return "hot", partitions.trash_table(context.unit, context.record.correction.number, "updated")
 
     def rewrite_unit(
-        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
+        self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
         """Write and verify a new version of the unit with the updated rows.
 
@@ -134,7 +138,7 @@ class TableUpdate(TableDeletion):
         return (record, self.stored_count) if record else None
 
     def _rewrite_cold_unit(
-        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, selected_rows: Stage
+        self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord, selected_rows: Stage
     ) -> MoveRecord | None:
         stores = context.stores
         columns = context.stored_columns()
@@ -164,7 +168,7 @@ class TableUpdate(TableDeletion):
         return record
 
     def _rewrite_warm_unit(
-        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, selected_rows: Stage
+        self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord, selected_rows: Stage
     ) -> MoveRecord | None:
         parts = divide_warm_rows(context, target, old_copy, selected_rows)
         if parts is None:
@@ -209,7 +213,7 @@ class TableUpdate(TableDeletion):
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Swap the copies, unless a changed row has been written meanwhile."""
-        record = super().commit(context, connection, old_copy)
+        record = commit_table_rewrite(context, connection, old_copy, self.locate_trash(context)[1])
         # This comes after the swap, whose lock has waited for the writers who were completing a row from the old copy.
         with context.hot_transaction(connection) as hot:
             if _open_trash(context, hot).has_hidden_rows(context.record.move_id):
@@ -221,13 +225,13 @@ class TableUpdate(TableDeletion):
                 )
         return record
 
-    def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
+    def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
         """Update the hot, late and sealed rows, atomically with their record in the trash; return how many."""
         with context.hot_transaction(connection) as hot:
             rows = _open_trash(context, hot)
             rows.load_keys(rows.hot_table, target.keys)
             rows.drop_done_keys()
-            if target.home:  # a refresh would compute this range without the rows that have moved
+            if target.record:  # a refresh would compute this range without the rows that have moved
                 skip_invalidation(hot)
             count = rows.update_hot_rows(self.change)
             trash.set_size(connection, "hot", rows.trash, partitions.size_bytes(hot, rows.trash))

@@ -17,13 +17,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.corrections.condition import build_condition
-from tiering.corrections.request import DeleteRequest
 from tiering.corrections.stores.update_checks import plan_change
 from tiering.corrections.stores.update_rows import UpdateTrash
 from tiering.corrections.stores.update_triggers import TriggerChoice, list_triggers
 from tiering.corrections.updates.api import list_standing_moves, list_update_trash, prepare_request, set_open_update
 from tiering.corrections.updates.effects import open_update_trash, update_unit
-from tiering.lifecycle import Operation, UndoableMove, begin_operation, read_holds
+from tiering.lifecycle import CorrectionRequest, Operation, UndoableMove, begin_operation, read_holds
 from tiering.lifecycle.schema import read_change_state
 from tiering.lifecycle.tables import map_trashed_columns
 from tiering.model import Dataset, Tier
@@ -33,7 +32,7 @@ from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.policy.spans import add_span
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover, trash
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import UpdateDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.unfinished import open_work
 from tiering.stores.ledger.units import append_audit
@@ -48,18 +47,18 @@ def list_updates(stores: Stores, dataset: Dataset, begin: datetime | None = None
         return []
     tiers = {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
     holds = read_holds(stores, dataset)
-    updated_units = {(move.details.delete_number, move.unit.begin) for move in list_standing_moves(stores, dataset)}
-    swept_units = updated_units - {(move.details.delete_number, item.begin) for item, move in trashed}
+    updated_units = {(move.correction.number, move.unit.begin) for move in list_standing_moves(stores, dataset)}
+    swept_units = updated_units - {(move.correction.number, item.begin) for item, move in trashed}
     swept_numbers = {number for number, _ in swept_units}
     entries = []
     for item, move in trashed:
-        number = move.details.delete_number
+        number = move.correction.number
         tier = tiers.get(item.begin, Tier.HOT)
-        has_expired = tier is Tier.EXPIRED and move.details.tier is not Tier.EXPIRED
+        has_expired = tier is Tier.EXPIRED and move.correction.tier is not Tier.EXPIRED
         refusal = "the time range has expired since; undo the expiry first" if has_expired else ""
         warning = f"the trash no longer has the other units of update {number}" if number in swept_numbers else ""
         until = None if holds.reason_for(move.unit) else add_span(item.trashed_at, stores.policies.undo_window)
-        row_count = move.details.skipped_count or move.details.selected_count
+        row_count = move.update.skipped_count or move.correction.selected_count
         entry = UndoableMove(
             move.unit.name, item.begin, move.move_id, move.transition, item.trashed_at, tier, tier,
             row_count, until, refusal=refusal, warning=warning, update=number,
@@ -87,7 +86,7 @@ def undo_update(
         TieringError: as for `begin_operation`.
     """
     moves = stores.ledger.read_moves([entry.move_id for entry in entries])
-    number = moves[0].details.delete_number
+    number = moves[0].correction.number
     results = []
     with begin_operation(stores, Operation.UNDO_UPDATE, actor, [dataset]):
         other = read_change_state(stores, dataset).open_update
@@ -115,20 +114,20 @@ def undo_update(
     return results
 
 
-def _require_trigger_choice(request: DeleteRequest, move: MoveRecord, suppress: Sequence[str]) -> None:
+def _require_trigger_choice(request: CorrectionRequest, move: MoveRecord, suppress: Sequence[str]) -> None:
     """Raise Unsupported if a trigger was added or enabled after the update, and is not in `suppress`.
 
     This rejects the whole undo before it can close an interrupted update.
     """
     dataset = request.dataset
-    chosen_names = {*move.details.suppressed_triggers, *suppress}
+    chosen_names = {*move.update.suppressed_triggers, *suppress}
     columns = request.read_layout(dataset).live
-    names = [column.name for column in columns if column.field_id in move.details.updated_field_ids]
+    names = [column.name for column in columns if column.field_id in move.update.updated_field_ids]
     with request.stores.hot.transaction("undo", dataset.name) as connection:
         triggers = list_triggers(connection, dataset.hot_table, names)
     for trigger in triggers:
         if chosen_names.isdisjoint({trigger.name, ALL_TRIGGERS}):
-            number = move.details.delete_number
+            number = move.correction.number
             cause = f"the {trigger.kind} {trigger.name} cannot run for rows that have moved"
             command = f"tiering undo --update {number} --suppress {shlex.quote(trigger.name)}"
             hint = (
@@ -138,18 +137,18 @@ def _require_trigger_choice(request: DeleteRequest, move: MoveRecord, suppress: 
             raise errors.Unsupported("undo", f"update {number}", cause, hint)
 
 
-def _require_no_later_update(request: DeleteRequest, moves: Sequence[MoveRecord]) -> None:
+def _require_no_later_update(request: CorrectionRequest, moves: Sequence[MoveRecord]) -> None:
     """Raise AlreadyExists if a later update has changed any of the same rows.
 
     The undo would skip those rows, and could not be repeated after the later update was undone.
     """
-    number = moves[0].details.delete_number
+    number = moves[0].correction.number
     # Only the skipped rows are left of a unit that has been undone before, and a later update may have corrected them.
-    own_moves = {move.unit.begin: move for move in moves if not move.details.skipped_count}
+    own_moves = {move.unit.begin: move for move in moves if not move.update.skipped_count}
     for item, later in reversed(list_update_trash(request.stores, request.dataset)):
-        later_number = later.details.delete_number
+        later_number = later.correction.number
         # An update whose undo has skipped rows cannot be undone any further, so waiting for that would never end.
-        if later_number <= number or item.begin not in own_moves or later.details.skipped_count:
+        if later_number <= number or item.begin not in own_moves or later.update.skipped_count:
             continue
         if _read_changed_keys(request, later) & _read_changed_keys(request, own_moves[item.begin]):
             cause = f"the later update {later_number} has changed the same rows"
@@ -157,21 +156,21 @@ def _require_no_later_update(request: DeleteRequest, moves: Sequence[MoveRecord]
             raise errors.AlreadyExists("undo", f"update {number}", cause, hint)
 
 
-def _read_changed_keys(request: DeleteRequest, move: MoveRecord) -> set[bytes]:
+def _read_changed_keys(request: CorrectionRequest, move: MoveRecord) -> set[bytes]:
     with request.stores.hot.transaction("update", move.unit.name) as hot:
         rows, sources = _open_recorded_rows(request, move, hot)
         return rows.read_recorded_keys([sources[name] for name in request.dataset.key]) if sources else set()
 
 
 def _open_recorded_rows(
-    request: DeleteRequest, move: MoveRecord, hot: Connection
+    request: CorrectionRequest, move: MoveRecord, hot: Connection
 ) -> tuple[UpdateTrash, Mapping[str, str] | None]:
     """Return an update's trash for one unit, and a map from the table's column names to the trash's.
 
     The map is empty if the trash table does not exist, and None if the ledger has no entry for that trash.
     """
     context = request.move_context(move)
-    number = move.details.delete_number
+    number = move.correction.number
     rows = open_update_trash(request.stores, hot, request.dataset, move.unit, number, context.columns())
     with request.stores.warm.transaction("update", move.unit.name) as ledger:
         items = [item for item in trash.lock_unit_trash(ledger, move.unit) if item.location == rows.trash]
@@ -182,8 +181,10 @@ def _open_recorded_rows(
     return rows, map_trashed_columns(context, hot, rows.trash, field_ids) if has_table else {}
 
 
-def _undo_unit(request: DeleteRequest, entry: UndoableMove, move: MoveRecord, suppress: Sequence[str]) -> UndoableMove:
-    choice = TriggerChoice(suppress=(*move.details.suppressed_triggers, *suppress))
+def _undo_unit(
+    request: CorrectionRequest, entry: UndoableMove, move: MoveRecord, suppress: Sequence[str]
+) -> UndoableMove:
+    choice = TriggerChoice(suppress=(*move.update.suppressed_triggers, *suppress))
     try:
         count, recorded_count = _replay(request, move, choice, is_backwards=True)
         skipped_keys = _record_skipped_rows(request, move) if count < recorded_count else []
@@ -194,7 +195,7 @@ def _undo_unit(request: DeleteRequest, entry: UndoableMove, move: MoveRecord, su
     return replace(entry, row_count=count, warning=warnings, skipped_keys=tuple(skipped_keys))
 
 
-def _record_skipped_rows(request: DeleteRequest, move: MoveRecord) -> list[dict[str, str]]:
+def _record_skipped_rows(request: CorrectionRequest, move: MoveRecord) -> list[dict[str, str]]:
     """Mark the restored rows in a unit's trash, and return the keys of the rows that the undo skipped.
 
     This compares values, because an undo that was killed may have restored some of the rows. A row that was deleted
@@ -203,7 +204,7 @@ def _record_skipped_rows(request: DeleteRequest, move: MoveRecord) -> list[dict[
     stores = request.stores
     dataset = request.dataset
     columns = request.move_context(move).columns()
-    names = [column.name for column in columns if column.field_id in move.details.updated_field_ids]
+    names = [column.name for column in columns if column.field_id in move.update.updated_field_ids]
     with stores.hot.transaction("undo", move.unit.name) as hot:
         rows, sources = _open_recorded_rows(request, move, hot)
         if not sources:
@@ -231,7 +232,7 @@ def _lost_trash_error(move: MoveRecord) -> errors.NotFound:
 
 
 def _record_undo(
-    request: DeleteRequest,
+    request: CorrectionRequest,
     results: Sequence[UndoableMove],
     moves: Sequence[MoveRecord],
     stays_unfinished: bool,
@@ -239,7 +240,7 @@ def _record_undo(
 ) -> None:
     if stays_unfinished:
         name = request.dataset.name
-        work = UnfinishedWork(WorkKind.UNDO_UPDATE, name, moves[0].details.delete_number)
+        work = UnfinishedWork(WorkKind.UNDO_UPDATE, name, moves[0].correction.number)
         open_work(connection, work, Lock.CONVERT.format(name))
     for result, move in zip(results, moves, strict=True):
         if result.refusal:
@@ -263,13 +264,13 @@ def abandon_update(stores: Stores, dataset: Dataset, number: int, actor: str) ->
 
 def repeat_update(stores: Stores, dataset: Dataset, move: MoveRecord, now: datetime, actor: str) -> bool:
     """Apply an update again to a unit that has returned to an older copy. Return whether every row was found."""
-    request = prepare_request(stores, dataset, None, now, actor, f"repeats update {move.details.delete_number}")
+    request = prepare_request(stores, dataset, None, now, actor, f"repeats update {move.correction.number}")
     count, recorded_count = _replay(request, move, None, is_backwards=False)
     return count >= recorded_count
 
 
 def _replay(
-    request: DeleteRequest, move: MoveRecord, choice: TriggerChoice | None, *, is_backwards: bool
+    request: CorrectionRequest, move: MoveRecord, choice: TriggerChoice | None, *, is_backwards: bool
 ) -> tuple[int, int]:
     """Repeat an update from its trash, or undo it if `is_backwards`. Return (rows changed, rows recorded).
 
@@ -277,7 +278,7 @@ def _replay(
     """
     stores = request.stores
     dataset = request.dataset
-    details = move.details
+    details = move.update
     context = request.move_context(move)
     names = [column.name for column in context.columns() if column.field_id in details.updated_field_ids]
     with stores.hot.transaction("update", move.unit.name) as hot:
@@ -298,6 +299,6 @@ def _replay(
         statement = rows.replay_sql(context.columns(), sources, names, is_backwards=is_backwards)
         change = plan_change(hot, dataset, context.columns(), *statement, choice)
         keys = rows.read_recorded_keys([sources[name] for name in dataset.key])
-    request = replace(request, details=MoveDetails(updated_field_ids=details.updated_field_ids))
+    request = replace(request, details=UpdateDetails(updated_field_ids=details.updated_field_ids))
     # A hot row that has the old values again was written since, so it is not changed forwards.
     return update_unit(request, move.unit, keys, change, reaches_hot=is_backwards) if keys else 0, len(keys)

@@ -42,7 +42,7 @@ from tiering.stores.bson.batches import (
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.key_set import KeySet
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.mongo.move_journal import MoveJournal
 from tiering.stores.parquet import file as parquet
@@ -120,9 +120,8 @@ class DocumentTally:
         """Return the move details that describe the copy, given the state that the move advances to."""
         fingerprint = self.fingerprint
         ids_digest = _ids_digest(fingerprint.row_count, self._ids)
-        return MoveDetails(
-            copied_fingerprint=fingerprint_to_json(fingerprint), copied_bytes=self.size_bytes, ids_digest=ids_digest
-        ) | copy_step_details(state)
+        details = copy_step_details(state) | MoveDetails(copied_fingerprint=fingerprint_to_json(fingerprint))
+        return details | DocumentDetails(copied_bytes=self.size_bytes, ids_digest=ids_digest)
 
 
 def _ids_digest(count: int, total: int) -> str:
@@ -291,7 +290,7 @@ def prepare_commit(
     """
     present_ids = source.read_ids(context.unit)
     # The source usually has exactly the copied `_id`s. The digest proves that without reading the copy.
-    if context.record.details.ids_digest == _ids_digest(len(present_ids), sum_id_hashes(present_ids)):
+    if context.record.documents.ids_digest == _ids_digest(len(present_ids), sum_id_hashes(present_ids)):
         record_copied(context, source, present_ids)
         return context
     copied_ids = read_copied_ids(context)

@@ -1,7 +1,7 @@
 """Move a unit from the hot collection directly to the lake, if its policy has no warm tier.
 
 Passing through the warm collection would insert and delete each document once more, on every member. The ledger
-records this as a HOT_TO_WARM move whose target is a lake object (`MoveRecord.is_direct_export`), so whatever applies to
+records this as a HOT_TO_WARM move whose target is a lake object (`MoveKind.HOT_TO_COLD`), so whatever applies to
 leaving the hot tier applies to it. Its undo is that of any export: the trash returns to the warm collection.
 """
 
@@ -23,15 +23,15 @@ from tiering.lifecycle.plan.moves import passes_warm_tier
 from tiering.model import State, Transition
 from tiering.model.document_location import Side
 from tiering.stores.bson.batches import RawBatch, document_keys
-from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.move_details import DocumentDetails
+from tiering.stores.ledger.records import MoveKind, MoveRecord
 from tiering.stores.pipe import read_ahead
 
 
 def goes_directly_to_lake(context: MoveContext) -> bool:
     """Return whether a move skips the warm collection. Once a move has started writing, the answer is fixed."""
     if context.record.target or context.record.transition is not Transition.HOT_TO_WARM:
-        return context.record.is_direct_export
+        return context.record.kind is MoveKind.HOT_TO_COLD
     return passes_warm_tier(context.dataset, context.unit, context.now)
 
 
@@ -56,14 +56,14 @@ class DocumentHotToCold(DocumentWarmToCold):
         """Publish the object. The hot documents are moved to the trash afterwards, by `retire_source`."""
         hot = collections.hot_collection_of(context)
         context = collections.prepare_commit(context, hot, collections.read_file_ids, (self.copy, self.verify))
-        size_bytes = context.record.details.copied_bytes
+        size_bytes = context.record.documents.copied_bytes
         with context.commit() as connection:
             collections.trash_superseded(context, connection)
             record = lake_file.publish_object(context, connection, replaces=None)
             for action in ("hot-to-warm", "warm-to-cold"):
                 context.audit(connection, action, rows=record.row_count, object=record.target)
             sources = record_source(context, connection, Side.HOT, size_bytes)
-            details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+            details = DocumentDetails(has_unretired_source=True, trash_collections=sources)
             context = context.with_record(record)
             return context.advance(connection, State.COMMITTED, bytes_before=size_bytes, details=details)
 

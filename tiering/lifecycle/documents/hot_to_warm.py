@@ -17,7 +17,7 @@ from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
 from tiering.model.document_location import Side
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.trash import is_in_trash
 from tiering.stores.pipe import map_in_background, read_ahead
@@ -96,7 +96,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
                 context.stores.hot_documents.url.get_secret_value() != warm.documents.url.get_secret_value()
             )
             sources = record_source(context, connection, Side.HOT, record.bytes_before) if is_separate_server else {}
-            details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+            details = DocumentDetails(has_unretired_source=True, trash_collections=sources)
             return context.advance(connection, State.COMMITTED, details=details)
 
 

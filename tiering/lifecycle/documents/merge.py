@@ -22,7 +22,7 @@ from tiering.model import State, Tier
 from tiering.model.document_location import Side
 from tiering.stores.bson.batches import RawBatch, document_keys, hash_batches
 from tiering.stores.key_set import KeySet
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails, MergeDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 
@@ -118,8 +118,8 @@ class DocumentMerge(CheckedTransitionEffects):
                 context.stores.ledger.put_unit(connection, unit)
                 record = context.advance(connection, State.COMMITTED)
             context.audit(connection, "merge", rows=record.row_count, tier=str(old_copy.tier))
-            details = MoveDetails(
-                has_unretired_source=True, has_replaced_documents=has_replaced, trash_collections=sources
+            details = DocumentDetails(has_unretired_source=True, trash_collections=sources) | MergeDetails(
+                has_replaced_documents=has_replaced
             )
             return context.with_record(record).advance(
                 connection, State.COMMITTED, details=details | superseding_details(old_copy)

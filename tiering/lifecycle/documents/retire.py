@@ -44,7 +44,8 @@ from tiering.stores.bson.batches import (
 )
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.key_set import KeySet
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails
+from tiering.stores.ledger.records import MoveKind
 from tiering.stores.ledger.superseded import list_superseded, put_superseded
 from tiering.stores.ledger.takeover import set_document_count
 from tiering.stores.mongo.move_journal import EntryKind, forget_entries, id_hash
@@ -66,7 +67,7 @@ def retire_source(context: MoveContext) -> None:
     Raises:
         CommitConflict: another transaction has locked documents.
     """
-    if not context.record.details.has_unretired_source:
+    if not context.record.documents.has_unretired_source:
         return
     # This must precede the removal: a document hides its version in another unit's file only while it is hot.
     if context.record.transition in (Transition.HOT_TO_WARM, Transition.MERGE):
@@ -75,13 +76,13 @@ def retire_source(context: MoveContext) -> None:
         _remove_unchanged(context, place)
     _withdraw_outdated_copies(context)
     # A direct export always has a journal, by which these documents have just been withdrawn.
-    if context.record.details.object_key and not context.record.is_direct_export:
+    if context.record.lake_file.object_key and context.record.kind is not MoveKind.HOT_TO_COLD:
         _record_superseded(context)
 
     # `has_unretired_source` is cleared last, so the next run repeats this function after a crash at any point.
     with hold_lease(context):
         _forget_journal(context)
-    context.advance_and_commit(context.record.state, details=MoveDetails(has_unretired_source=None))
+    context.advance_and_commit(context.record.state, details=DocumentDetails(has_unretired_source=None))
 
 
 def withdraw_cancelled_copies(context: MoveContext) -> None:
@@ -120,7 +121,7 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
     for batch in _read_copy_batches(context):
         if len(copies := _select_by_hash(batch, outdated_hashes)):
             _withdraw_copies(context, copies)
-    if not context.record.details.object_key:
+    if not context.record.lake_file.object_key:
         with hold_lease(context) as connection:
             set_document_count(connection, context.unit, warm_collection_of(context).count(context.unit))
     if has_locked:
@@ -135,7 +136,7 @@ def _withdraw_copies(context: MoveContext, copies: RawBatch) -> None:
         for place, trash in _sources_with_trash(context):
             for trashed in place.documents.find_batches(trash, keys):
                 place.documents.remove_unchanged(trash, without_ids(trashed, set(_keys_outside_unit(context, trashed))))
-        if context.record.details.object_key:
+        if context.record.lake_file.object_key:
             put_superseded(connection, context.unit, keys)
         else:
             _remove_warm_copies(context, copies)
@@ -180,7 +181,7 @@ def _forget_journal(context: MoveContext) -> None:
 def _sources_with_trash(context: MoveContext) -> list[tuple[DatasetCollection, str]]:
     """Return the sources whose documents are kept for an undo, each with the name of its trash collection."""
     places = {"hot": hot_collection_of(context), "warm": warm_collection_of(context)}
-    return [(places[side], trash) for side, trash in (context.record.details.trash_collections or {}).items()]
+    return [(places[side], trash) for side, trash in (context.record.documents.trash_collections or {}).items()]
 
 
 def _remove_unchanged(context: MoveContext, place: DatasetCollection) -> None:
@@ -281,14 +282,14 @@ def _source_collections(context: MoveContext) -> list[DatasetCollection]:
     """
     if context.record.transition is Transition.WARM_TO_COLD:
         return [warm_collection_of(context)]
-    is_cold_merge = context.record.transition is Transition.MERGE and context.record.details.object_key
+    is_cold_merge = context.record.transition is Transition.MERGE and context.record.lake_file.object_key
     return [hot_collection_of(context), warm_collection_of(context)] if is_cold_merge else [hot_collection_of(context)]
 
 
 def _read_copy_batches(context: MoveContext) -> Iterator[RawBatch]:
     """Read the copy that the move made: a lake file, the trash collection or the warm range."""
     record = context.record
-    if record.details.object_key:
+    if record.lake_file.object_key:
         # A withdrawn copy must not justify a removal, should the source get the same bytes again.
         with context.stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
             superseded = list_superseded(connection, context.dataset.name, context.unit.begin)

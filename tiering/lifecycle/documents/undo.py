@@ -28,7 +28,7 @@ from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.key_set import KeySet, key_chunks
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.takeover import recount_unit
 from tiering.stores.ledger.trash import remove_from_trash
@@ -69,7 +69,7 @@ class DocumentUndo:
             kept_ids = collections.warm_collection_of(context).read_ids(context.unit)
             if place:
                 kept_ids.update(place.read_ids(context.unit))
-            if plan.move.is_direct_export and plan.move.details.has_unretired_source:
+            if plan.move.kind is MoveKind.HOT_TO_COLD and plan.move.documents.has_unretired_source:
                 kept_ids.update(_unretired_ids(context, plan))
             with context.stores.warm.transaction("list superseded of", context.unit.name, read_only=True) as connection:
                 kept_ids.update(_superseded_ids(context, connection))
@@ -221,8 +221,8 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
     # The moves of one delete share a trash collection, which is searched once.
     item_by_delete = {}
     for item, move in zip(items, moves, strict=True):
-        if not move.details.is_given_back:
-            item_by_delete[move.details.delete_number] = item
+        if not move.correction.is_undone:
+            item_by_delete[move.correction.number] = item
     for item in item_by_delete.values():
         if place := trash.open_trash(context.stores, context.dataset, item):
             for chunk in key_chunks(keys, KEYS_PER_PASS):
@@ -264,7 +264,7 @@ def record_deleted_documents(
 
     The older file is restored when the newer one, without those documents, is lost.
     """
-    deletes = {move.move_id for move in plan.moves if not move.details.is_given_back}
+    deletes = {move.move_id for move in plan.moves if not move.correction.is_undone}
     for item in items:
         if item.move_id in deletes and has_deleted_rows(item.location):
             put_superseded(

@@ -21,7 +21,7 @@ from tiering.model.document_location import Side
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.bson.typed import to_lake_batch
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DocumentDetails, LakeFileDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.pipe import read_ahead
 
@@ -53,7 +53,7 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
     def verify(self, context: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with what was copied."""
         collections.verify_file(context)
-        return context.mark_verified(details=MoveDetails(fingerprint=context.record.details.copied_fingerprint))
+        return context.mark_verified(details=LakeFileDetails(fingerprint=context.record.details.copied_fingerprint))
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
@@ -64,7 +64,7 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
             record = lake_file.publish_object(context, connection, replaces=None)
             context.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
             sources = record_source(context, connection, Side.WARM, record.bytes_before)
-            details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+            details = DocumentDetails(has_unretired_source=True, trash_collections=sources)
             return context.with_record(record).advance(connection, State.COMMITTED, details=details)
 
 
@@ -93,6 +93,6 @@ def write_document_file(
             validator.require_passed()
 
     def build_details() -> MoveDetails:
-        return tally.details(state) | MoveDetails(untyped_counts=dict(untyped_counts))
+        return tally.details(state) | DocumentDetails(untyped_counts=dict(untyped_counts))
 
     return lake_file.write_batches(context, typed_batches(), document_columns(context.dataset), build_details, state)

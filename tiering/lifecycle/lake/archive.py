@@ -15,7 +15,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
 from tiering.model import State, Tier
 from tiering.stores.lake.commit import change_files
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import LakeFileDetails, StorageClassDetails
 from tiering.stores.ledger.objects import put_objects
 from tiering.stores.ledger.records import MoveRecord
 
@@ -37,7 +37,7 @@ class LakeObjectArchival(TransitionEffects):
             target=unit.location,
             row_count=unit.row_count,
             bytes_before=unit.size_bytes,
-            details=MoveDetails(storage_class=target_class, class_before=unit.storage_class),
+            details=StorageClassDetails(storage_class=target_class, class_before=unit.storage_class),
         )
 
     def copy(self, context: MoveContext) -> MoveRecord:
@@ -45,14 +45,14 @@ class LakeObjectArchival(TransitionEffects):
         objects = context.stores.objects
         key = context.stores.key(context.record.source)
         stat = objects.stat(key)
-        target_class = context.record.details.storage_class
+        target_class = context.record.class_change.storage_class
         if (
             stat.storage_class != target_class
-            and CLASS_RANKS[target_class] > CLASS_RANKS[context.record.details.class_before]
+            and CLASS_RANKS[target_class] > CLASS_RANKS[context.record.class_change.class_before]
         ):
             # In a versioned bucket, the old version stays until the verify step calls `finish_change`.
             stat = objects.change_class(key, target_class, stat.etag, keep_source=True)
-        details = MoveDetails(etag=stat.etag, object_key=key)
+        details = StorageClassDetails(etag=stat.etag) | LakeFileDetails(object_key=key)
         return context.advance_and_commit(State.COPIED, bytes_after=stat.size, details=details)
 
     def verify(self, context: MoveContext) -> MoveRecord:
@@ -62,8 +62,8 @@ class LakeObjectArchival(TransitionEffects):
             CorruptCopy: the size, hash or storage class is not the expected one.
         """
         unit = context.unit_record(Tier.COLD)
-        target_class = context.record.details.storage_class
-        stat = context.stores.objects.finish_change(context.record.details.object_key)
+        target_class = context.record.class_change.storage_class
+        stat = context.stores.objects.finish_change(context.record.lake_file.object_key)
         # An object that another tool has copied has no checksum in its metadata.
         actual = (stat.storage_class, stat.size, stat.sha256 or unit.sha256)
         if actual != (target_class, unit.size_bytes, unit.sha256):
@@ -82,7 +82,7 @@ class LakeObjectArchival(TransitionEffects):
         """Record the storage class. A deep-archived object leaves the Iceberg table in the same transaction."""
         stores = context.stores
         name = context.dataset.name
-        details = context.record.details
+        details = context.record.class_change
         unit = context.unit_record(Tier.COLD)
         target_class = details.storage_class
         with context.commit() as connection:

@@ -42,7 +42,7 @@ from tiering.policy.traits import dataset_traits
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.key_ranges import put_key_ranges
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DetailsRecord, LakeFileDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json
 from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
 from tiering.stores.opening import Stores
@@ -156,7 +156,7 @@ def write_batches(
     context: MoveContext,
     batches: Iterable[pa.RecordBatch],
     columns: tuple[Column, ...],
-    details: Callable[[], MoveDetails] = MoveDetails,
+    details: Callable[[], DetailsRecord] = MoveDetails,
     state: State = State.COPIED,
     expected_rows: int = 0,
 ) -> MoveRecord:
@@ -181,7 +181,7 @@ def write_batches(
             # The key is recorded before the upload, so that the sweep finds an open move that refers to the object.
             context = context.with_record(context.advance_and_commit(State.SEALED, target=stores.location(key)))
             receipt = file.upload(unit, key, _object_lock_end(context), first_class(dataset, unit.end, context.now))
-    object_details = MoveDetails(
+    object_details = LakeFileDetails(
         object_key=key,
         sha256=receipt.sha256,
         row_bytes_max=file.receipt.row_bytes_max,
@@ -241,7 +241,7 @@ def read_rows(
 def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
     """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
     subject = str(context.unit)
-    field_id_max = context.record.details.field_id_max
+    field_id_max = context.record.lake_file.field_id_max
     # A column that was added after the export has its initial default in all of these rows.
     columns = tuple(column for column in columns if field_id_max is None or column.field_id <= field_id_max)
     hashed_columns = compared_columns(context.dataset, columns)
@@ -279,7 +279,7 @@ def _known_fingerprint(context: MoveContext, stamp: str) -> Fingerprint | None:
     """Return the fingerprint that PostgreSQL computed when the unit was compressed, if no segment has changed since."""
     moves = context.stores.ledger.moves(context.dataset.name, [State.COMMITTED, State.RECLAIMED], context.unit.begin)
     fingerprints = (
-        move.details.compressed_fingerprint for move in moves if stamp and move.details.segments_stamp == stamp
+        move.compression.compressed_fingerprint for move in moves if stamp and move.compression.segments_stamp == stamp
     )
     return fingerprint_from_json(next(fingerprints, None))
 
@@ -295,7 +295,7 @@ def _find_unsigned_columns(context: MoveContext, columns: Iterable[Column]) -> f
 def written_record(context: MoveContext) -> UnitRecord:
     """Build the ledger record of the object that this move has written."""
     move = context.record
-    sha256 = move.details.sha256
+    sha256 = move.lake_file.sha256
     return UnitRecord(
         context.unit,
         Tier.COLD,
@@ -313,7 +313,7 @@ def publish_object(context: MoveContext, connection: Connection, replaces: UnitR
     Raises:
         CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
     """
-    receipt = replace(written_record(context), fingerprint=fingerprint_from_json(context.record.details.fingerprint))
+    receipt = replace(written_record(context), fingerprint=fingerprint_from_json(context.record.lake_file.fingerprint))
     # A locked object may have been uploaded directly to a colder class (see `first_class`).
     if context.dataset.lock and context.dataset.storage:
         stat = context.stores.objects.stat(context.stores.key(receipt.location))

@@ -28,7 +28,7 @@ from tiering.model import EXACT_COLUMN, FINGERPRINT_VERSION, Column, ColumnPrint
 from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.arrow.types import batch_schema, columns_in_file
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import LakeFileDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.description import read_footer
@@ -143,7 +143,7 @@ def write_verified_file(context: MoveContext, rewrite: FileRewrite, batches: Bat
     context = context.with_record(lake_file.write_batches(context, new_rows, columns, expected_rows=rewrite.row_count))
     new_copy = lake_file.written_record(context)
     fingerprint = verify_new_file(context.stores, context.dataset, new_copy, columns, rewrite.expected)
-    return context.mark_verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
+    return context.mark_verified(details=LakeFileDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
 
 def verify_new_file(

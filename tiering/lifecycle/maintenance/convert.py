@@ -23,11 +23,13 @@ import shlex
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import cache, partial
 from typing import TypeVar
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.correction import CorrectionRequest
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.held_ranges import read_holds
@@ -123,7 +125,10 @@ def convert_dataset(
             read_table_layout(stores, dataset).reconcile_late_guard(stores, has_unseen_rows=True)
             units = _list_pending_units(stores, dataset, converter)
             for record in units:
-                convert_unit(stores, dataset, record.unit, converter, now, actor)
+                read_columns = cache(partial(record_layout, stores, actor=actor))
+                correction = CorrectionRequest(stores, dataset, state.conversion.number, now, actor, "", read_columns)
+                read_columns(dataset)  # this may need locks, so it must precede the transactions of the rewrite
+                retry_while_moving(convert_unit, correction, record.unit, converter)
                 progress(record.unit.name, len(units))
             invalidate_cache(stores)  # a call that is repeated after the next commit has nothing left to write
             # This comes last. Until it commits, moves stay stopped, and a repeated call continues the conversion.
@@ -462,7 +467,7 @@ def _list_pending_units(stores: Stores, dataset: Dataset, converter: RowConverte
     done = {
         move.unit.begin
         for move in stores.ledger.moves(dataset.name, [State.COMMITTED, State.RECLAIMED])
-        if number and move.details.delete_number == number and move.details.superseded
+        if number and move.correction.number == number and move.details.superseded
     }
     changes_warm = converter.targets or converter.segment_text_ids or converter.conversion.discards_rows
     tiers = (Tier.WARM, Tier.COLD) if changes_warm else (Tier.COLD,)

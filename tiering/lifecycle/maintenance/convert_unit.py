@@ -1,41 +1,37 @@
-"""Rebuild one warm or cold unit with converted values, as its next generation.
+"""Apply the expressions of `tiering convert` to the rows of one warm or cold time range.
 
-In the ledger this is a DELETE move, the kind that rewrites a unit on request: a scheduled run cancels an interrupted
-one, and no undo goes back past it.
+convert.py calls this module for each time range. The steps are those of a delete or an update (../correction.py). The
+new copy's checksum must equal the old copy's checksum plus the difference that the changed values make.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import replace
-from datetime import datetime
+from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.cancel import cancel_if_abandoned, cancel_move
-from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.correction import CorrectionRequest, RewriteEffects, UnitSelection, correct_stored_copy
 from tiering.lifecycle.lake import lake_file
-from tiering.lifecycle.lake.rewrite import FileRewrite, open_rewrite, write_verified_file
-from tiering.lifecycle.move_context import MoveContext, require_no_hold
-from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.retries import retry_while_moving
-from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
+from tiering.lifecycle.lake.rewrite import FileRewrite, add_partial_fingerprint, open_rewrite, write_verified_file
+from tiering.lifecycle.move_context import (
+    MoveContext,
+    fingerprint_relation,
+    require_equal_fingerprints,
+)
 from tiering.lifecycle.tables import hot_to_warm, merge
-from tiering.model import Column, Dataset, State, Tier, Transition, Unit
+from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
-from tiering.stores.ledger import takeover
-from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_details
-from tiering.stores.ledger.units import read_unit
+from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.batch_conversion import BatchConversion
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier, map_errors
+from tiering.stores.postgres.connection import identifier, map_errors
 from tiering.stores.postgres.conversion import LOADED_TABLE, ConvertedValue, RowConverter
 from tiering.stores.postgres.copy import write_rows
 from tiering.stores.postgres.pieces import split_relation
@@ -44,78 +40,42 @@ _PREVIEW_BATCHES = 8
 """How many batches of a cold unit a preview reads: at most 32 MB, like one piece of a warm unit."""
 
 
-def convert_unit(
-    stores: Stores, dataset: Dataset, unit: Unit, converter: RowConverter, now: datetime, actor: str
-) -> None:
-    """Replace a unit's copy with a converted one, or with none if its rows are discarded. The old one is trashed."""
-    layout = record_layout(stores, dataset, actor)
+def convert_unit(request: CorrectionRequest, unit: Unit, converter: RowConverter) -> None:
+    """Replace the copy of a time range with a converted copy, or with none if its rows are discarded.
 
-    def context_of(move: MoveRecord) -> MoveContext:
-        return MoveContext(stores, dataset, move, now, actor, lambda _: layout)
-
-    def attempt() -> None:
-        with stores.warm.transaction("convert", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            if open_id := takeover.take_unit(connection, unit, "convert"):
-                cancel_move(context_of(stores.ledger.read_move(open_id)), connection, "a conversion")
-            old_copy = read_unit(connection, unit)
-            if old_copy is None or old_copy.tier is Tier.EXPIRED:
-                return
-            successor = replace(old_copy.unit, generation=old_copy.unit.generation + 1)
-            details = MoveDetails(delete_number=converter.conversion.number, tier=old_copy.tier)
-            move = takeover.insert_move(
-                connection, successor, Transition.DELETE, State.SEALED, old_copy.location, details
-            )
-        try:
-            with stores.ledger.lease(move.move_id, actor) as move:
-                # The lease was free between the transaction above and here, so another run may have cancelled the move.
-                if move.state is not State.SEALED or stores.ledger.unit(dataset.name, unit.begin) != old_copy:
-                    raise errors.CommitConflict(
-                        "convert",
-                        unit.name,
-                        "another command changed this time range during the conversion",
-                        RUN_AGAIN_HINT,
-                    )
-                _replace_copy(context_of(move), old_copy, converter)
-        finally:
-            cancel_if_abandoned(context_of(move))
-
-    retry_while_moving(attempt)
-    if converter.conversion.discards_rows:
-        retry_while_moving(unguard_emptied_unit, stores, dataset, unit)
+    Raises:
+        CommitConflict: another command changed the time range meanwhile. Call this function again.
+    """
+    old_copy = request.stores.ledger.unit(unit.dataset, unit.begin)
+    if old_copy and old_copy.tier is not Tier.EXPIRED:
+        target = UnitSelection(unit, set(), old_copy, set(), is_whole_unit=True)
+        if not correct_stored_copy(request, target, _TableConversion(converter)):
+            cause = "another command changed this time range during the conversion"
+            raise errors.CommitConflict("convert", unit.name, cause, RUN_AGAIN_HINT)
 
 
-def _replace_copy(context: MoveContext, old_copy: UnitRecord, converter: RowConverter) -> None:
-    stores = context.stores
-    stage = partitions.stage_table(context.unit, "rows")
-    needs = marks.stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
-    marks.guard_move(stores, "convert", needs, advances=False)
-    context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
+@dataclass
+class _TableConversion(RewriteEffects):
+    converter: RowConverter
 
-    if converter.conversion.discards_rows:
-        record = context.with_record(context.advance_and_commit(State.COPIED, row_count=0)).mark_verified()
-    elif old_copy.tier is Tier.COLD:
-        record = _convert_file(context, old_copy, converter)
-    else:
-        record = _convert_into_stage(context, old_copy, converter, stage)
-    context = context.with_record(record)
-    count = record.row_count
-    if count != old_copy.row_count and not converter.conversion.discards_rows:
-        cause = f"the stored copy has {count} rows, but Tiering recorded {old_copy.row_count}"
-        raise errors.FingerprintMismatch(
-            "convert", str(old_copy.unit), cause, "To check all stored copies, run `tiering fsck --deep`."
-        )
+    operation = action = "convert"
+    noun = "a conversion"
 
-    if needs:
-        marks.guard_move(stores, "convert", needs, advances=True)
-    with context.commit() as connection:
-        # A hold may have been placed while the unit was rebuilt.
-        require_no_hold(context, connection, "convert")
-        if count:
-            context = context.with_record(merge.swap_unit_copy(context, connection, old_copy, stage))
-        else:
-            merge.withdraw_unit(context, connection, old_copy)
-        context.advance(connection, State.COMMITTED, details=superseding_details(old_copy))
-        context.audit(connection, "convert-rewrite", rows_before=old_copy.row_count, rows=count, tier=old_copy.tier)
+    def rewrite_unit(self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord) -> tuple[MoveRecord, int]:
+        context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
+        if self.converter.conversion.discards_rows:
+            context = context.with_record(context.advance_and_commit(State.COPIED, row_count=0))
+            return context.mark_verified(), old_copy.row_count
+        convert = _convert_file if old_copy.tier is Tier.COLD else _convert_table
+        record = convert(context, old_copy, self.converter)
+        if record.row_count != old_copy.row_count:
+            cause = f"the stored copy has {record.row_count} rows, but Tiering recorded {old_copy.row_count}"
+            hint = "To check all stored copies, run `tiering fsck --deep`."
+            raise errors.FingerprintMismatch("convert", str(old_copy.unit), cause, hint)
+        return record, record.row_count
+
+    def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
+        return merge.replace_unit_copy(context, connection, old_copy)
 
 
 def _convert_file(context: MoveContext, old_copy: UnitRecord, converter: RowConverter) -> MoveRecord:
@@ -130,15 +90,25 @@ def _convert_file(context: MoveContext, old_copy: UnitRecord, converter: RowConv
         return write_verified_file(context, rewrite, rewrite.with_values(conversion.convert))
 
 
-def _convert_into_stage(context: MoveContext, old_copy: UnitRecord, converter: RowConverter, table: str) -> MoveRecord:
-    relation, text_ids = _find_warm_rows(context.stores, context.dataset, old_copy, converter)
+def _convert_table(context: MoveContext, old_copy: UnitRecord, converter: RowConverter) -> MoveRecord:
+    dataset = context.dataset
+    relation, text_ids = _find_warm_rows(context.stores, dataset, old_copy, converter)
+    hash_rows = partial(fingerprint_relation, context.stores.warm, dataset=dataset, subject=str(old_copy.unit))
+    expected = hash_rows(relation, columns=converter.with_text(text_ids))
+    stage = hot_to_warm.create_stage(context, partitions.stage_table(context.unit, "rows"))
 
     def insert_piece(connection: Connection, piece: sql.Composable) -> int:
-        return converter.insert(connection, table, piece, text_ids)
+        nonlocal expected
+        count, difference = converter.insert(connection, stage.table, piece, text_ids, dataset.key)
+        expected = add_partial_fingerprint(expected, difference)
+        return count
 
-    stage = hot_to_warm.create_stage(context, table)
     count = stage.fill(relation, converter.columns, insert_piece)
-    return context.with_record(context.advance_and_commit(State.COPIED, target=table, row_count=count)).mark_verified()
+    merge.analyze_stage(stage)
+    context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=count))
+    actual = hash_rows(identifier(stage.table), columns=tuple(converter.columns))
+    require_equal_fingerprints(str(old_copy.unit), expected, actual)
+    return context.mark_verified()
 
 
 def _find_warm_rows(

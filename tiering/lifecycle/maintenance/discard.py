@@ -25,7 +25,7 @@ from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
 from tiering.model.hints import LIFT_HOLD_HINT, RUN_AGAIN_HINT
 from tiering.model.text import format_time
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import ExpiryDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 from tiering.stores.ledger.units import append_audit, read_unit
 from tiering.stores.opening import Stores
@@ -142,7 +142,7 @@ def _open_expiry(stores: Stores, dataset: Dataset, unit: Unit, sealed_table: str
         unit = record.unit
         if sealed_table:
             unit = replace(unit, generation=unit.generation + 1)
-        details = MoveDetails(is_discard=True, is_accepted=True)
+        details = ExpiryDetails(is_discard=True, is_accepted=True)
         source = sealed_table or record.location
         move = takeover.insert_move(connection, unit, Transition.EXPIRE, State.SEALED, source, details)
         context = MoveContext(stores, dataset, move, now, actor)

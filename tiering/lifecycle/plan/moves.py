@@ -300,7 +300,7 @@ def _resume_open_move(
     case: _UnitCase, step: Transition, transitions: Collection[Transition]
 ) -> Move | tuple[Reason, ...]:
     state = case.home.move_state
-    if step is Transition.DELETE:
+    if step is Transition.CORRECTION:
         return (Reason("moving", "a delete was interrupted; the next run cancels its move", case.clock.now),)
     if step is Transition.EXPIRE and case.home.hold:
         return (_hold_reason(case.home), Reason("moving", f"{step} stopped at {state} by the hold"))

@@ -11,7 +11,7 @@ from tiering.model import Form, Tier, Transition
 from tiering.model.buckets import is_object_url
 from tiering.model.document_location import DocumentLocation, without_range
 from tiering.model.trash_name import SHORT_TAG
-from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, TrashRecord, UnitRecord
 
 
 class TrashRole(Enum):
@@ -65,7 +65,7 @@ class UndoPlan:
     @property
     def passes_delete(self) -> bool:
         """Whether the undo goes back past a delete, so that the restored copy predates it."""
-        return any(move.transition is Transition.DELETE for move in self.moves)
+        return any(move.is_correction for move in self.moves)
 
     def revived_deletes(self, form: Form) -> list[int]:
         """List the numbers of the deletes whose rows may reappear when the old copy is restored."""
@@ -76,8 +76,8 @@ class UndoPlan:
         # The result of a move already includes that move's changes.
         if self.copy and trash_role(self.copy, self.move) is TrashRole.RESULT:
             moves = moves[:-1]
-        deletes = (move.details for move in moves if move.transition is Transition.DELETE)
-        return sorted({details.delete_number for details in deletes if not details.is_given_back})
+        corrections = (move.correction for move in moves if move.is_correction)
+        return sorted({correction.number for correction in corrections if not correction.is_undone})
 
 
 def has_deleted_rows(location: str) -> bool:
@@ -97,7 +97,7 @@ def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
     if has_deleted_rows(item.location) or has_updated_rows(item.location):
         return TrashRole.OTHER
     if item.store == "hot" or item.is_in_hot_mongo:
-        return TrashRole.COPY if move.is_direct_export else TrashRole.LATE
+        return TrashRole.COPY if move.kind is MoveKind.HOT_TO_COLD else TrashRole.LATE
     if item.store == "warm":
         purpose = item.location.rpartition("_")[2]
         return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(purpose, TrashRole.COPY)
@@ -131,8 +131,8 @@ def plan_undo(
         if record.tier is Tier.EXPIRED and move.transition is not Transition.EXPIRE:
             break
         plan = replace(plan, moves=(*plan.moves, move), late=(*plan.late, *by_role[TrashRole.LATE]))
-        if move.transition is Transition.DELETE:
-            if not move.details.is_given_back:
+        if move.is_correction:
+            if not move.correction.is_undone:
                 return None
             continue
 
@@ -158,7 +158,7 @@ def _plan_merge_undo(form: Form, plan: UndoPlan, by_role: dict[TrashRole, list[T
         return None
     if _superseded_tier(move) is Tier.EXPIRED:
         return plan
-    is_complete = bool(by_role[TrashRole.REPLACED]) or not move.details.has_replaced_documents
+    is_complete = bool(by_role[TrashRole.REPLACED]) or not move.merge.has_replaced_documents
     if form is Form.DOCUMENTS and plan.present.tier is Tier.WARM and is_complete:
         return replace(plan, tier=Tier.WARM, replaced=next(iter(by_role[TrashRole.REPLACED]), None))
     return None
@@ -202,9 +202,9 @@ def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveR
     for move in sorted(moves, key=lambda move: -move.move_id):
         if generation := move.details.undone_generation:
             generations.add(generation)
-            if move.is_direct_export:
+            if move.kind is MoveKind.HOT_TO_COLD:
                 break
-        elif move.transition is Transition.DELETE and move.details.superseded is None:
+        elif move.is_correction and move.details.superseded is None:
             continue  # it changed only the hot tier
         elif move.state not in OPEN_STATES:
             history.append(move)
@@ -236,7 +236,7 @@ def _has_all_late_rows(form: Form, move: MoveRecord, by_role: dict[TrashRole, li
     """Return whether the trash still has every late row of a merge."""
     if form is Form.TABLE:
         return bool(by_role[TrashRole.LATE])
-    collections = move.details.trash_collections
+    collections = move.documents.trash_collections
     return collections is not None and len(by_role[TrashRole.LATE]) == len(collections)
 
 

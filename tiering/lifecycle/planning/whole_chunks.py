@@ -66,5 +66,5 @@ def select_chunks(connection: Connection, all_chunks: Sequence[Chunk], unit: Uni
 
 
 def _keeps_changing(stores: Stores, unit: Unit, now: datetime) -> bool:
-    times = [move.details.outdated_at for move in stores.ledger.moves(unit.dataset, [State.RECLAIMED], unit.begin)]
+    times = [move.chunk_export.outdated_at for move in stores.ledger.moves(unit.dataset, [State.RECLAIMED], unit.begin)]
     return len([at for at in times if at and at > now - ATTEMPTS_WINDOW]) >= ATTEMPTS_MAX

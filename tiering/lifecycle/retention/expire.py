@@ -26,7 +26,7 @@ from tiering.model.document_location import Side
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.kept_ranges import require_not_kept
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import DetailsRecord, DocumentDetails, ExpiryDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.ledger.takeover import take_leases
 from tiering.stores.ledger.units import lock_move, read_unit
@@ -63,7 +63,7 @@ class UnitExpiry(TransitionEffects):
         with context.commit() as connection:
             unit = context.unit_record()
             relative_expiries = []
-            if unit.tier is not Tier.EXPIRED and not context.record.details.is_discard:
+            if unit.tier is not Tier.EXPIRED and not context.record.expiry.is_discard:
                 for relative in list_relatives(context.stores, context.dataset.name):
                     if expiry := _join_expiry(context, connection, relative):
                         relative_expiries.append(expiry)
@@ -86,7 +86,7 @@ class UnitExpiry(TransitionEffects):
         return context.advance(connection, State.COMMITTED, details=details)
 
     @abstractmethod
-    def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveDetails:
+    def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> DetailsRecord:
         """Trash the unit's copies in the commit's transaction, and return the details to store with the move."""
 
 
@@ -98,7 +98,7 @@ class TableExpiry(UnitExpiry):
         unit = context.unit_record()
         return merge.TableMerge().seal(context) if unit.tier is Tier.EXPIRED else context.seal_unit(unit)
 
-    def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveDetails:
+    def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> DetailsRecord:
         if unit.tier is Tier.COLD:
             _retire_object(context, connection, unit)
         elif unit.tier is Tier.EXPIRED:
@@ -129,7 +129,7 @@ class DocumentExpiry(UnitExpiry):
             State.COPIED, row_count=tally.fingerprint.row_count, bytes_before=tally.size_bytes, details=details
         )
 
-    def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveDetails:
+    def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> DetailsRecord:
         from tiering.lifecycle.documents import collections  # imports MongoDB's driver
         from tiering.lifecycle.documents.trash import trash_location
 
@@ -145,7 +145,7 @@ class DocumentExpiry(UnitExpiry):
         else:
             trash = collections.trash_collection(context)
             context.record_trash(connection, "documents", trash_location(trash, Side.HOT), context.record.bytes_before)
-        return MoveDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
+        return DocumentDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
 
 
 def _join_expiry(
@@ -177,8 +177,8 @@ def _join_expiry(
             "expire", str(unit.unit), "another command has just moved or changed this time range", RUN_AGAIN_HINT
         )
     # The family's trash is kept equally long, or an undo could bring back only a part of it.
-    review = context.record.details
-    details = MoveDetails(
+    review = context.record.expiry
+    details = ExpiryDetails(
         expired_at=review.expired_at, unusual_reason=review.unusual_reason, keep_until=review.keep_until
     )
     record = stores.ledger.advance(connection, record, State.VERIFIED, source=unit.location, details=details)

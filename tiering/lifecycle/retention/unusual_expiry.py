@@ -29,7 +29,7 @@ from tiering.model.recorded_retention import RecordedRetention
 from tiering.model.text import plural
 from tiering.policy.spans import subtract_span
 from tiering.stores.ledger import expiries, retentions
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import ExpiryDetails
 from tiering.stores.ledger.records import UNUSUAL_KEEP
 from tiering.stores.ledger.trash import server_time
 from tiering.stores.ledger.units import append_audit, read_units
@@ -85,10 +85,10 @@ def review_plan(stores: Stores, plan: Plan) -> None:
                 for member in family:
                     retentions.put_retention(connection, member.name, shortened)
         until = server_now + UNUSUAL_KEEP
-        expiries.update_open_expiries(connection, dataset.name, MoveDetails(expired_at=at))
+        expiries.update_open_expiries(connection, dataset.name, ExpiryDetails(expired_at=at))
         if reason:
             expiries.update_open_expiries(
-                connection, dataset.name, MoveDetails(unusual_reason=reason, keep_until=until)
+                connection, dataset.name, ExpiryDetails(unusual_reason=reason, keep_until=until)
             )
             for member in family:
                 expiries.keep_trash(connection, member.name, since, until)
@@ -149,12 +149,12 @@ def _large_share_reason(
 
 def format_warning(stores: Stores, move_ids: Sequence[int]) -> str:
     """Return a warning for the operator if these moves of one dataset are an unusual expiry; otherwise ""."""
-    move = next((move for move in stores.ledger.read_moves(move_ids) if move.details.unusual_reason), None)
+    move = next((move for move in stores.ledger.read_moves(move_ids) if move.expiry.unusual_reason), None)
     if move is None:
         return ""
     name = move.unit.dataset
-    reason = move.details.unusual_reason
-    until = move.details.keep_until
+    reason = move.expiry.unusual_reason
+    until = move.expiry.keep_until
     return (
         f"The expiry of {name} is unusual: {reason}. A copy of the expired rows is kept until {until:%Y-%m-%d}. "
         f"If the expiry is a mistake, correct the policy and run `tiering undo {name} --expired`. If it is "

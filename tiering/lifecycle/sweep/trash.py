@@ -59,7 +59,7 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
     missing_copies = check_successors(run, dataset, [record for begin, record in records.items() if begin in begins])
     # A move of documents records its trash in the commit, but fills it only when it retires the source.
     moves = stores.ledger.moves(dataset.name, [State.COMMITTED])
-    unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
+    unretired_ids = {move.move_id for move in moves if move.documents.has_unretired_source}
 
     def keep_reason(item: TrashRecord) -> str | None:
         if item in retained_items:

@@ -4,10 +4,9 @@ from .hot_to_warm import create_stage as create_stage
 from .hot_to_warm import trash_sealed_table as trash_sealed_table
 from .lost_units import find_lost_units as find_lost_units
 from .merge import analyze_stage as analyze_stage
+from .merge import replace_unit_copy as replace_unit_copy
 from .merge import stage_kept_rows as stage_kept_rows
-from .merge import swap_unit_copy as swap_unit_copy
 from .merge import swap_warm as swap_warm
-from .merge import withdraw_unit as withdraw_unit
 from .stage import WRITE_BYTES as WRITE_BYTES
 from .stage import Stage as Stage
 from .stored_rows import copy_rows as copy_rows

@@ -5,7 +5,7 @@ from that copy, so its verification covers both. The commit locks the hypertable
 chunks; the copy becomes their trash. Until then the application reads and writes them as usual: new rows stay behind as
 late rows, and any other change cancels the move.
 
-The ledger records a HOT_TO_WARM move whose target is a lake object, as for documents (documents/hot_to_cold.py).
+The move is a `MoveKind.HOT_TO_COLD`, like a direct move of documents (documents/hot_to_cold.py).
 
 Rejected alternatives:
 
@@ -38,7 +38,7 @@ from tiering.lifecycle.tables.supported_values import require_supported_values
 from tiering.lifecycle.tables.warm_to_cold import validate_and_export
 from tiering.model import Fingerprint, State, Transition
 from tiering.model.migration import ChangeKind
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import ChunkExportDetails, LakeFileDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import owner_partitions, partitions
@@ -97,7 +97,8 @@ class ChunkExport(SinglePassTransitionEffects):
                 source=copy.table,
                 row_count=fingerprint.row_count,
                 bytes_before=size_bytes,
-                details=MoveDetails(chunks_stamp=stamp, copied_fingerprint=fingerprint_to_json(fingerprint)),
+                details=ChunkExportDetails(chunks_stamp=stamp)
+                | MoveDetails(copied_fingerprint=fingerprint_to_json(fingerprint)),
             )
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
@@ -110,21 +111,20 @@ class ChunkExport(SinglePassTransitionEffects):
 
     def verify(self, context: MoveContext) -> MoveRecord:
         """Read the whole object back, and compare it with the fingerprint that PostgreSQL computed of the chunks."""
-        details = context.record.details
-        source = fingerprint_from_json(details.copied_fingerprint)
+        source = fingerprint_from_json(context.record.details.copied_fingerprint)
         assert source is not None, "the seal has recorded it"
         with context.commit() as connection:
-            _require_current_copy(context, connection, details.chunks_stamp)
+            _require_current_copy(context, connection, context.record.chunk_export.chunks_stamp)
         hashed_names = {column.name for column in source.columns}  # the policy's `fingerprint` may have changed
         columns = tuple(column for column in context.stored_columns() if column.name in hashed_names)
         fingerprint = lake_file.fingerprint_object(context, columns)
         verify_copy(str(context.unit), source, fingerprint, context.record.bytes_after)
-        return context.mark_verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
+        return context.mark_verified(details=LakeFileDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Publish the object, drop the chunks and trash their copy, in one transaction."""
         dataset = context.dataset
-        stamp = context.record.details.chunks_stamp
+        stamp = context.record.chunk_export.chunks_stamp
         copy = _copy_of(context)
         trash = partitions.trash_table(context.unit, context.record.move_id, "warm")
         with context.commit() as connection:
@@ -202,5 +202,5 @@ def _copy_pieces(context: MoveContext, chunks: Sequence[Chunk]) -> Fingerprint:
 
 def _copied_rows(context: MoveContext) -> sql.Composable:
     with context.commit() as connection:
-        chunks = _require_current_copy(context, connection, context.record.details.chunks_stamp)
+        chunks = _require_current_copy(context, connection, context.record.chunk_export.chunks_stamp)
         return DividedTable(context.record.source, divide_chunks(connection, context.dataset, chunks))

@@ -24,7 +24,7 @@ from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.lifecycle.tables.hot_to_warm import create_stage
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.model.migration import ChangeKind
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import CompressionDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
@@ -66,7 +66,7 @@ class TableCompression(TransitionEffects):
             target = _compress_in_place(context, source, columns)
         with stores.warm.transaction("measure", str(context.unit)) as connection:
             size = stores.warm_tables.size_bytes(connection, context.dataset, target)
-        details = MoveDetails(compressed_fingerprint=fingerprint_to_json(source))
+        details = CompressionDetails(compressed_fingerprint=fingerprint_to_json(source))
         return context.advance_and_commit(State.COPIED, target=target, bytes_after=size, details=details)
 
     def verify(self, context: MoveContext) -> MoveRecord:
@@ -79,11 +79,11 @@ class TableCompression(TransitionEffects):
             # The export reuses the fingerprint while this stamp is unchanged. The stamp is read before the scan, so
             # that a change during the scan invalidates it.
             if isinstance(copy, Segments):
-                details = MoveDetails(segments_stamp=copy.change_stamp(connection))
+                details = CompressionDetails(segments_stamp=copy.change_stamp(connection))
             else:
-                details = MoveDetails()
+                details = CompressionDetails()
 
-        source = fingerprint_from_json(context.record.details.compressed_fingerprint)
+        source = fingerprint_from_json(context.record.compression.compressed_fingerprint)
         assert source is not None, "written by copy"
         # The recorded fingerprint does not cover the columns that were added after the copy.
         hashed_names = {column.name for column in source.columns}

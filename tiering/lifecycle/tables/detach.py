@@ -27,7 +27,7 @@ from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import Dataset, State, Transition
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.stores.ledger.columns import are_columns_synced
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import PartitionDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, owner_partitions, partition_record, partitions
@@ -113,7 +113,7 @@ def record_partition(context: MoveContext, partition: str) -> None:
     field_ids = {column.name: column.field_id for column in context.columns()}
     with context.stores.hot.transaction("describe", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         definition = partition_record.read_definition(connection, partition, field_ids)
-    context.advance_and_commit(State.PLANNED, details=MoveDetails(partition=partition, partition_definition=definition))
+    context.advance_and_commit(State.PLANNED, details=PartitionDetails(name=partition, definition=definition))
 
 
 def _prepare_partition(context: MoveContext, partition: str) -> None:

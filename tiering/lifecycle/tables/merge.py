@@ -27,6 +27,7 @@ from tiering.lifecycle.move_context import (
     verify_copy,
 )
 from tiering.lifecycle.schema.value_changes import require_converted
+from tiering.lifecycle.stores.stage_tables import drop_stage_table
 from tiering.lifecycle.tables import hot_to_warm, merge_cold
 from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stage import Stage
@@ -36,7 +37,7 @@ from tiering.lifecycle.tables.unique_values import require_unique_values
 from tiering.model import Column, ColumnPrint, Dataset, Fingerprint, State, Tier
 from tiering.model.migration import ChangeKind
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import MergeDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_details
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -81,7 +82,7 @@ class TableMerge(CheckedTransitionEffects):
         require_unique_values(context, partial(_count_conflicts, context, stage.table, late_table))
         row_count += stage.fill(identifier(late_table), context.columns())
         analyze_stage(stage)
-        details = MoveDetails(stage_table=stage.table, late_table=late_table)
+        details = MergeDetails(stage_table=stage.table, late_table=late_table)
         return context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count, details=details)
 
     def verify(self, context: MoveContext) -> MoveRecord:
@@ -92,8 +93,8 @@ class TableMerge(CheckedTransitionEffects):
         subject = str(context.unit)
         columns = context.columns()
         all_columns = context.stored_columns()
-        stage = context.record.details.stage_table
-        late_table = context.record.details.late_table
+        stage = context.record.merge.stage_table
+        late_table = context.record.merge.late_table
         old_rows = lake_file.warm_relation(context, all_columns) if old_copy.tier is Tier.WARM else None
         if context.dataset.append_only:
             _verify_appended_rows(context, old_copy, old_rows)
@@ -116,16 +117,16 @@ class TableMerge(CheckedTransitionEffects):
     def commit(self, context: MoveContext) -> MoveRecord:
         """Replace the old copy with the merged one and retire the late rows."""
         old_copy = context.unit_record()
-        stage = context.record.details.stage_table
+        stage = context.record.merge.stage_table
         trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
         with context.commit() as connection:
             # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.
             if context.stores.is_one_database:
                 hot_to_warm.trash_sealed_table(connection, context.dataset.name, context.record.source, trash)
-            elif context.record.details.late_table:
-                _retire_table(context, connection, context.record.details.late_table, "late")
+            elif context.record.merge.late_table:
+                _retire_table(context, connection, context.record.merge.late_table, "late")
             context.record_trash(connection, "hot", trash, context.record.bytes_before)
-            record = swap_unit_copy(context, connection, old_copy, stage)
+            record = _swap_unit_copy(context, connection, old_copy, stage)
             context.audit(connection, "merge", rows=context.record.row_count, tier=str(old_copy.tier))
             return context.with_record(record).advance(
                 connection, State.COMMITTED, details=superseding_details(old_copy)
@@ -155,7 +156,7 @@ def analyze_stage(stage: Stage) -> None:
         execute_format(connection, "ANALYZE {}", stage.table)
 
 
-def swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitRecord, stage: str) -> MoveRecord:
+def _swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitRecord, stage: str) -> MoveRecord:
     """Replace a unit's current copy with the stage table or the move's new lake file, and trash the old copy."""
     if old_copy.tier is Tier.COLD:
         drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
@@ -170,14 +171,19 @@ def swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitR
     return context.advance(connection, State.COMMITTED, target=new.location, bytes_after=new.size_bytes)
 
 
-def withdraw_unit(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
-    """Trash the copy of a unit that has no rows left, and remove the unit from the ledger."""
+def replace_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
+    """Make a corrected copy of a time range the current one. If no rows remain, remove the time range's record."""
+    stage = partitions.stage_table(context.unit, "rows")
+    if context.record.row_count:
+        return _swap_unit_copy(context, connection, old_copy, stage)
+    drop_stage_table(connection, stage)
     if old_copy.tier is Tier.COLD:
         drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
         lake_file.withdraw_object(context, connection, old_copy)
     else:
         context.trash_partition(connection, old_copy, "old")
     takeover.forget_unit(connection, context.unit)
+    return context.record
 
 
 def swap_warm(
@@ -221,7 +227,7 @@ def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: 
     if old_rows is not None:
         # The row count is taken from the ledger, or else the commit would hide that the old copy has lost rows.
         expected += replace(_hash_whole_rows(context, old_rows, columns), row_count=old_copy.row_count)
-    actual = _hash_whole_rows(context, identifier(context.record.details.stage_table), columns)
+    actual = _hash_whole_rows(context, identifier(context.record.merge.stage_table), columns)
     require_equal_fingerprints(str(context.unit), expected, actual)
 
 

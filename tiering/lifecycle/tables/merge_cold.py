@@ -12,7 +12,7 @@ from tiering.lifecycle.move_context import MoveContext, compared_columns, finger
 from tiering.lifecycle.tables.cold_matches import count_conflicts, find_positions, select_positions
 from tiering.lifecycle.tables.unique_values import require_unique_values
 from tiering.model import Column
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import LakeFileDetails, MergeDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier, map_errors
@@ -33,9 +33,9 @@ def write_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord:
             replaced_positions = find_positions(connection, rewrite, late_table)
 
         # `rewrite.expected` is final only after the last batch, which is when `write_batches` calls this function.
-        def build_details() -> MoveDetails:
+        def build_details() -> MergeDetails:
             kept_fingerprint = fingerprint_to_json(rewrite.expected)
-            return MoveDetails(kept_fingerprint=kept_fingerprint, written_columns=_describe_columns(context, columns))
+            return MergeDetails(kept_fingerprint=kept_fingerprint, written_columns=_describe_columns(context, columns))
 
         kept_rows = rewrite.without_rows(select_positions(replaced_positions))
         late_rows = read_parallel(
@@ -52,16 +52,16 @@ def verify_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord
     The late rows' fingerprint is computed in the hot database.
     """
     # A column that was added after the copy has its initial default in all of these rows.
-    field_id_max = context.record.details.field_id_max or 0
+    field_id_max = context.record.lake_file.field_id_max or 0
     columns = tuple(column for column in context.stored_columns() if column.field_id <= field_id_max)
-    if not columns or context.record.details.written_columns != _describe_columns(context, columns):
+    if not columns or context.record.merge.written_columns != _describe_columns(context, columns):
         # Another migration has come between the two steps, or an earlier release has made the copy.
         context = context.with_record(write_merged_file(context, old_copy))
         columns = context.stored_columns()
 
     written_ids = {column.field_id for column in columns}
     live_columns = tuple(column for column in context.columns() if column.field_id in written_ids)
-    kept_rows = fingerprint_from_json(context.record.details.kept_fingerprint)
+    kept_rows = fingerprint_from_json(context.record.merge.kept_fingerprint)
     assert kept_rows is not None, "recorded with the written columns"
     late_rows = fingerprint_relation(
         context.stores.hot, identifier(context.record.source), context.dataset, live_columns, str(context.unit)
@@ -69,7 +69,9 @@ def verify_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord
     expected = add_partial_fingerprint(kept_rows, late_rows)
     new_copy = lake_file.written_record(context)
     fingerprint = verify_new_file(context.stores, context.dataset, new_copy, columns, expected)
-    details = MoveDetails(fingerprint=fingerprint_to_json(fingerprint), kept_fingerprint=None, written_columns=())
+    details = LakeFileDetails(fingerprint=fingerprint_to_json(fingerprint)) | MergeDetails(
+        kept_fingerprint=None, written_columns=()
+    )
     return context.mark_verified(details=details)
 
 

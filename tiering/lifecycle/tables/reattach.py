@@ -24,7 +24,7 @@ from tiering.lifecycle.tables.detach import follow_migration, require_unaltered
 from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
 from tiering.model import Dataset, State, Unit
 from tiering.model.partition_definition import PartitionDefinition
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import PartitionDetails
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, owner_partitions, partitions
 from tiering.stores.postgres.connection import (
@@ -63,9 +63,9 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     """
     # A fixed generation gives the stage tables fixed names, so a repeated run finds those of a killed one.
     unit = replace(unit, generation=1)
-    moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if move.details.partition]
-    details = max(moves, key=lambda move: move.move_id).details if moves else MoveDetails()
-    name = details.partition
+    moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if move.partition.name]
+    details = max(moves, key=lambda move: move.move_id).partition if moves else PartitionDetails()
+    name = details.name
     if not name and not dataset.table:
         name = partitions.hot_partition(unit)
     with stores.hot.transaction("find", str(unit)) as connection:
@@ -84,7 +84,7 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     if partition:
         attempt = partial(_fill_partition, stores, dataset, unit, table, partition.name)
     else:
-        definition = details.partition_definition or upgrade_definition(name, details.partition_objects)
+        definition = details.definition or upgrade_definition(name, details.old_definition)
         attempt = partial(_attach_copy, stores, dataset, unit, table, name, definition)
     # Setting refused rows aside is slow and rarely needed, so it is tried only after a constraint violation.
     for sifts in (False, True):

@@ -121,7 +121,7 @@ class TableUndo:
 
         With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
         """
-        warn_of_unconverted_trash(context.stores, context.dataset, plan.move.details.delete_number or plan.move.move_id)
+        warn_of_unconverted_trash(context.stores, context.dataset, plan.move.correction.number or plan.move.move_id)
         sources = {move.move_id: move.source for move in plan.moves}
         count = 0
         # The items are ordered newest first, so the newest version of a key is the one that returns.

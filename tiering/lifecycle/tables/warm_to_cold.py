@@ -18,7 +18,7 @@ from tiering.lifecycle.move_context import MoveContext, require_no_lost_rows
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.model.migration import ChangeKind
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import LakeFileDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.pieces import split_relation
@@ -108,7 +108,7 @@ class TableWarmToCold(SinglePassTransitionEffects):
         columns = context.stored_columns()
         fingerprint = verify_object(context, warm_relation(context, columns), columns)
         require_no_lost_rows(context, context.unit_record(Tier.WARM), fingerprint.row_count)
-        return context.mark_verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
+        return context.mark_verified(details=LakeFileDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Publish the object and retire the warm partition in one transaction."""

@@ -131,7 +131,7 @@ def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_he
                 "extend `retention` in the policy file, "
                 f"or place a hold with `tiering hold place {policy.dataset.name} --reason TEXT`"
             )
-    elif move.details.is_discard and not is_dropped(stores, policy.dataset):
+    elif move.expiry.is_discard and not is_dropped(stores, policy.dataset):
         warning = f"{policy.dataset.hot_table} was created after the discard, and inherits these rows"
     elif move.transition is Transition.MERGE:
         warning = "the next run merges the late rows again; correct or delete them in the hot tier first"

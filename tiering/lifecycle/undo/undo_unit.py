@@ -163,7 +163,7 @@ def _trashed_object_record(
     The description comes from the move that trashed the object or, for earlier releases, from the move that wrote it.
     """
     copies = [move.details.superseded for move in moves if move.move_id == item.move_id and move.details.superseded]
-    copies += [_written_copy(move) for move in moves if move.target == item.location and move.details.sha256]
+    copies += [_written_copy(move) for move in moves if move.target == item.location and move.lake_file.sha256]
     try:
         stat = stores.objects.stat(stores.key(item.location))
     except errors.NotFound:
@@ -188,8 +188,8 @@ def _trashed_object_record(
 
 
 def _written_copy(move: MoveRecord) -> SupersededCopy:
-    sha256 = move.details.sha256
-    fingerprint = move.details.fingerprint
+    sha256 = move.lake_file.sha256
+    fingerprint = move.lake_file.fingerprint
     return SupersededCopy(tier=Tier.COLD, row_count=move.row_count, sha256=sha256, fingerprint=fingerprint)
 
 

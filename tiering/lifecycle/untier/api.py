@@ -56,7 +56,7 @@ from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_range_kept
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import UntierDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord, superseding_details
 from tiering.stores.ledger.unfinished import close_work, open_work, read_open_work
 from tiering.stores.ledger.units import append_audit
@@ -369,7 +369,7 @@ def _commit_recall(
                     "the databases and S3 no longer match Tiering's records, as happens after a restore or failover",
                     "Run `tiering reconcile` to make them consistent again.",
                 )
-            context.advance(connection, context.record.state, details=MoveDetails(mark_number=mark.number))
+            context.advance(connection, context.record.state, details=UntierDetails(mark_number=mark.number))
 
         kind_of(dataset).read_copies.forget(stores, connection, dataset, unit.begin)
         _effects_of(dataset).retire_warm_copy(context, connection, old_copy)

@@ -55,4 +55,4 @@ def _find_subscriber_conflicts(stores: Stores, dataset: Dataset, units: Sequence
 def _was_partition(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
     if not dataset.table:
         return True
-    return any(move.details.partition for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin))
+    return any(move.partition.name for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin))

@@ -156,6 +156,6 @@ def _was_in_place(progress: DatasetProgress, residence: Residence, transition: T
         return not progress.dataset.parent and (recent.have_failed or follows_moved_unit)
     steps = list(_TIER_CHANGES)
     if transition in (Transition.COMPRESS, Transition.ARCHIVE):
-        steps += [Transition.MERGE, Transition.DELETE]  # their new copy may need the transition again
+        steps += [Transition.MERGE, Transition.CORRECTION]  # their new copy may need the transition again
     times = [progress.moved_at.get(step, {}).get(residence.unit.begin) for step in steps]
     return all(at < recent.since for at in times if at)

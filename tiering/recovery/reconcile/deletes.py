@@ -13,7 +13,7 @@ from tiering.corrections import repeat_delete, repeat_update
 from tiering.model import Form, Transition
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.reconciliation import unreported_audit_rows
-from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ def repeat_revived_deletes(run: ReconcileRun) -> None:
         for move in run.stores.ledger.read_moves(sorted(undo["moves"])):
             if move.transition in (Transition.HOT_TO_WARM, Transition.MERGE):
                 has_older_hot_rows = True
-            elif move.details.delete_number in undo["revived_deletes"]:
+            elif move.correction.number in undo["revived_deletes"]:
                 _repeat_or_report(run, move, has_older_hot_rows)
 
 
@@ -50,8 +50,8 @@ def describe_revived_delete(number: int, *, is_update: bool = False) -> str:
 
 
 def _repeat_or_report(run: ReconcileRun, move: MoveRecord, has_older_hot_rows: bool) -> None:
-    number = move.details.delete_number
-    is_update = bool(move.details.updated_field_ids)
+    number = move.correction.number
+    is_update = move.kind is MoveKind.UPDATE
     name = f"{'update' if is_update else 'delete'} {number}"
     try:
         if is_update:

@@ -136,7 +136,7 @@ class ReconcileRun(ABC):
         moves = self.stores.ledger.moves(self.dataset.name, (State.COMMITTED, State.RECLAIMED))
         last_moves = {}
         for move in moves:
-            if move.transition is not Transition.DELETE and not move.details.undone_generation:
+            if not move.is_correction and not move.details.undone_generation:
                 last_moves[move.unit.begin] = move
         return {
             begin: move

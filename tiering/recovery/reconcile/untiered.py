@@ -29,7 +29,7 @@ def repair_untiered_units(
         return
     newest_mark = newest_mark_number(run.stores, store)
     # An untier writes its mark after the hot store has the rows, so a store without that mark may lack them.
-    lost_untiers = [move for move in run.untier_moves.values() if move.details.mark_number > newest_mark]
+    lost_untiers = [move for move in run.untier_moves.values() if move.untier.mark_number > newest_mark]
     for move in lost_untiers:
         del run.untier_moves[move.unit.begin]
         # A hot store from before the unit first moved still has the rows, so that is not a loss.

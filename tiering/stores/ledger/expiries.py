@@ -11,7 +11,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import ExpiryDetails
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 _EXPIRIES = "dataset = %(dataset)s AND transition = 'expire' AND NOT details ?| array['undone', 'accepted']"
@@ -33,7 +33,7 @@ def list_recent_runs(connection: Connection, dataset: str, since: datetime) -> l
     )
 
 
-def update_open_expiries(connection: Connection, dataset: str, details: MoveDetails) -> None:
+def update_open_expiries(connection: Connection, dataset: str, details: ExpiryDetails) -> None:
     """Add details to the dataset's open expiries."""
     statement = f"UPDATE tiering.move SET details = details || %(details)s::jsonb WHERE {_EXPIRIES} AND {_IS_OPEN}"
     execute(connection, statement, {"dataset": dataset, "details": json.dumps(details.to_json())})
@@ -44,7 +44,7 @@ def note_overdue_arrival(connection: Connection, dataset: str, begins: Sequence[
     # The stored details are the right operand, so a time that was recorded earlier is kept.
     statement = f"""UPDATE tiering.move SET details = %s::jsonb || details
                     WHERE dataset = %s AND begin_at = ANY(%s) AND {_IS_OPEN}"""
-    execute(connection, statement, (json.dumps(MoveDetails(overdue_at=at).to_json()), dataset, list(begins)))
+    execute(connection, statement, (json.dumps(ExpiryDetails(overdue_at=at).to_json()), dataset, list(begins)))
 
 
 def overdue_arrivals(connection: Connection, dataset: str, begins: Sequence[datetime]) -> dict[datetime, datetime]:

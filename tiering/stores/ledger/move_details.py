@@ -1,10 +1,15 @@
-"""`MoveDetails`: what the steps of a move record for each other, for an undo and for the sweep."""
+"""The facts that each step of a move saves for the later steps, for `tiering undo`, and for the cleanup job.
+
+All facts of a move are stored in one flat JSON object, in the column `tiering.move.details`. Each kind of work has a
+small record for its own keys of that object. To read a record, use an attribute of `MoveRecord`, such as `move.expiry`.
+To write one, pass it to `MoveContext.advance`, which saves only the attributes that you gave to the constructor.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
@@ -20,6 +25,9 @@ _KEYS = {
     "resume_state": "quarantined_at",
     "has_unretired_source": "unsettled",
     "superseded": "before",
+    "name": "partition",
+    "definition": "partition_definition",
+    "old_definition": "partition_objects",
     "undone_generation": "undone",
     "object_key": "key",
     "stage_table": "stage",
@@ -33,12 +41,12 @@ _KEYS = {
     "has_replaced_documents": "replaced",
     "unusual_reason": "unusual",
     "is_accepted": "accepted",
-    "delete_number": "delete",
+    "number": "delete",
     "selected_count": "selected",
-    "is_given_back": "given_back",
+    "is_undone": "given_back",
     "mark_number": "mark",
 }
-"""Attribute → its key in the JSON, where they differ. The ledger's SQL uses the keys."""
+"""The stored JSON key of each attribute whose name differs from its key. SQL statements use the keys."""
 
 
 class SupersededCopy(BaseModel):
@@ -52,17 +60,32 @@ class SupersededCopy(BaseModel):
     fingerprint: FingerprintJson | None = None
 
 
-class MoveDetails(BaseModel):
-    """The JSON object in `tiering.move.details`.
-
-    An instance also serves as an update: only the attributes that were passed to it are written.
-    """
+class DetailsRecord(BaseModel):
+    """The base class of the records that read and write some keys of a move's JSON object."""
 
     model_config = ConfigDict(
         frozen=True, populate_by_name=True, alias_generator=lambda name: _KEYS.get(name, name), defer_build=True
     )
 
-    # Every transition
+    @classmethod
+    def from_json(cls, stored: Mapping[str, object]) -> Self:
+        """Parse the stored JSON object. An attribute whose key is missing or null gets its default."""
+        return cls.model_validate({key: value for key, value in stored.items() if value is not None})
+
+    def to_json(self) -> dict[str, object]:
+        """Return the attributes that were set, under their stored keys."""
+        return self.model_dump(mode="json", by_alias=True, exclude_unset=True)
+
+    def __or__(self, other: DetailsRecord) -> MoveDetails:
+        """Combine two records, so that one statement saves both. If both set a key, the right one wins."""
+        return MoveDetails.model_validate(self.to_json() | other.to_json())
+
+
+class MoveDetails(DetailsRecord):
+    """The facts that any kind of move can save. The keys of the other records are kept, unparsed, in `model_extra`."""
+
+    model_config = ConfigDict(extra="allow")
+
     is_checked: bool = False
     """Whether the data quality check has passed or was overridden."""
     has_validation: bool = False
@@ -70,95 +93,129 @@ class MoveDetails(BaseModel):
     is_copied_at_check: bool | None = None
     """Whether the check step already made the copy. The copy step clears this, so that a retry copies again."""
     resume_state: State | None = None
-    """The state in which a quarantined move continues after its release."""
+    """The state in which a move that failed a check continues, once the user has run `tiering release`."""
     is_unequal: bool = False
-    """Whether the move was quarantined because the copy differs from its source."""
+    """Whether the move was stopped (quarantined) because the new copy differs from its source."""
     superseded: SupersededCopy | None = None
-    """The copy that this move replaced. Set by a merge, an expiry, an untier, or a delete that rewrote the unit."""
+    """The copy of the rows that this move replaced. Set by merges, expiries, untiers and corrections."""
     undone_generation: int = 0
-    """The generation that the unit received when this move was undone or cancelled; 0 if neither happened."""
+    """The version number that the time range received when this move was undone or cancelled. Otherwise 0."""
     reserved_bytes: int = 0
     """The bytes of `sweep.disk_budget` that are reserved for this move while it is unfinished."""
+    copied_fingerprint: FingerprintJson | None = None
+    """The checksum of the documents or TimescaleDB chunks, as they were read from the source."""
 
-    # A copy in the lake
+
+class LakeFileDetails(DetailsRecord):
+    """Describes the Parquet file that a move has written to S3."""
+
     object_key: str = ""
     sha256: str = ""
     row_bytes_max: int = 0
-    """The size of the largest row, from the file's receipt. cold_rows.sql sizes PostgreSQL's fetches by it."""
+    """The size of the file's largest row. cold_rows.sql uses it to choose how many rows PostgreSQL fetches at once."""
     field_id_max: int | None = None
-    """The highest field id in the file. Columns added later read as their initial default in all of its rows."""
+    """The highest Iceberg field id in the file. Columns added later read as their initial default in all its rows."""
     fingerprint: FingerprintJson | None = None
-    """The object's fingerprint, once it is verified."""
+    """The checksum of the file's rows, once the file has been verified."""
 
-    # Tables
-    partition: str = ""
-    """The name that the owner gave to the unit's partition."""
-    partition_definition: PartitionDefinition | None = None
-    partition_objects: tuple[tuple[str, str, str], ...] = ()
-    """The form of `partition_definition` that releases up to 0.4.0 recorded.
+
+class PartitionDetails(DetailsRecord):
+    """Describes a partition that a move detached from the application's table, so that it can be recreated."""
+
+    name: str = ""
+    definition: PartitionDefinition | None = None
+    old_definition: tuple[tuple[str, str, str], ...] = ()
+    """The form of `definition` that releases up to 0.4.0 recorded.
 
     Each entry consists of a kind, the SQL before the partition's name, and the SQL after the name.
     """
+
+
+class MergeDetails(DetailsRecord):
+    """The progress of a merge, which adds newly written rows to a time range that was already moved."""
+
     stage_table: str = ""
-    """The table in which a merge builds the next generation of a warm unit."""
+    """The staging table in which the merge builds the new version of a warm table."""
     kept_fingerprint: FingerprintJson | None = None
-    """The fingerprint of the older rows in the file that a merge has written, until the file is verified."""
+    """The checksum of the previously moved rows in the new Parquet file. It is cleared once the file is verified."""
     written_columns: tuple[str, ...] = ()
     """The columns to which `kept_fingerprint` applies."""
     late_table: Annotated[str, BeforeValidator(lambda stored: "" if stored is True else stored)] = ""
-    """The table in the warm database that contains a merge's late rows.
+    """The table in the warm database that contains the newly written rows.
 
-    Releases up to 0.3.0 also stored `true` here, for late documents.
+    Releases up to 0.3.0 also stored `true` here, for a merge of documents.
     """
-    compressed_fingerprint: FingerprintJson | None = None
-    """The fingerprint of the rows before their compression."""
-    segments_stamp: str = ""
-    """Identifies the segments that were found to have `compressed_fingerprint`."""
-    chunks_stamp: str = ""
-    """Identifies the state of a hypertable's chunks in which they had `copied_fingerprint`."""
-    outdated_at: datetime | None = None
-    """When the move was cancelled because its source had changed."""
+    has_replaced_documents: bool = False
+    """Whether the merge has overwritten warm documents. Their old versions are kept for an undo."""
 
-    # Documents
-    copied_fingerprint: FingerprintJson | None = None
-    """The fingerprint of the bytes that the source sent."""
+
+class CompressionDetails(DetailsRecord):
+    """The progress of compressing a warm table."""
+
+    compressed_fingerprint: FingerprintJson | None = None
+    """The checksum of the rows before their compression."""
+    segments_stamp: str = ""
+    """Identifies the state of the compressed table in which it was found to have `compressed_fingerprint`."""
+
+
+class ChunkExportDetails(DetailsRecord):
+    """The progress of moving compressed TimescaleDB chunks directly to S3."""
+
+    chunks_stamp: str = ""
+    """Identifies the state of the chunks when they were copied. Any later change of the chunks gives another value."""
+    outdated_at: datetime | None = None
+    """When the move was cancelled because the chunks had changed."""
+
+
+class DocumentDetails(DetailsRecord):
+    """The progress of a move of MongoDB documents."""
+
     copied_bytes: int = 0
-    """The total size of the documents that the source sent."""
+    """The total size of the documents that were read from the source collection."""
     ids_digest: str = ""
-    """A digest of the copied `_id`s, to detect a change of the source before the commit."""
+    """A hash of the copied `_id`s, to detect a change of the source collection before the commit."""
     untyped_counts: dict[str, int] = Field(default_factory=dict)
-    """Declared field → how many of its values are of another type."""
+    """For each field that the policy declares, the number of its values that do not have the declared type."""
     has_unretired_source: bool | None = None
     """True while the move is committed but its documents are still in the source. Set to None to clear the flag."""
     trash_collections: dict[str, str] | None = None
-    """`hot` or `warm` → the collection that receives the source's documents."""
-    has_replaced_documents: bool = False
-    """A merge has overwritten warm documents, whose old versions are in the trash."""
+    """For the `hot` and the `warm` database, the collection that keeps the removed documents for an undo."""
 
-    # A change of storage class
+
+class StorageClassDetails(DetailsRecord):
+    """Describes a change of the S3 storage class of a time range's objects."""
+
     storage_class: StorageClass = StorageClass.STANDARD
     class_before: StorageClass = StorageClass.STANDARD
     etag: str = ""
-    """The ETag of the object in its new class."""
+    """The ETag of the object in its new storage class."""
 
-    # Expiry
+
+class ExpiryDetails(DetailsRecord):
+    """Says when and why rows were removed at the end of their retention period."""
+
     overdue_at: datetime | None = None
-    """When a hot-to-warm move or a merge found its rows already past their retention."""
+    """When a move out of the hot tier found that its rows were already past their retention."""
     expired_at: datetime | None = None
-    """When the rows expired. Also set on a delete that expired the rows of tenants."""
+    """When the rows expired. It is also set on a delete that applied the retention periods of single tenants."""
     unusual_reason: str = ""
     keep_until: datetime | None = None
-    """Until when the trash of an unusual expiry is kept."""
+    """Until when the rows are kept for an undo, if the expiry looked like a mistake."""
     is_accepted: bool = False
-    """An operator has declared the expiry as intended."""
+    """Whether an operator has confirmed that the expiry is intended."""
     is_discard: bool = False
     """Whether `tiering discard` made this expiry. That command expires parent and child tables separately."""
 
-    # Delete
-    delete_number: int = 0
+
+class CorrectionDetails(DetailsRecord):
+    """Describes what `tiering delete`, `update` or `convert` did to one time range."""
+
+    number: int = 0
+    """The number of the command's run, which is the same for all time ranges that the run changed."""
     selected_count: int = 0
+    """The number of selected rows. A conversion changes all rows, and is recognized by not storing this key."""
     tier: Tier = Tier.HOT
-    """Where the unit was when its rows were selected."""
+    """The tier in which the time range was when its rows were selected."""
     time_format: TimeFormat = TimeFormat.DATE
     time_zone: str = ""
     """The time zone that was used, with `time_format`, to read the times of the deleted documents.
@@ -166,14 +223,17 @@ class MoveDetails(BaseModel):
     Both are recorded because the policy may change before an undo.
     """
     table_identity: str = ""
-    """The identity of the table whose rows were deleted. Empty for documents, and in releases up to 0.4.0."""
-    is_given_back: bool = False
-    """The delete has been undone."""
+    """The identity of the table whose rows were selected. Empty for documents, and in releases up to 0.4.0."""
+    is_undone: bool = False
+    """Whether `tiering undo` has restored the rows."""
     restored_count: int = 0
 
-    # Update, which is recorded as a delete with these in addition
+
+class UpdateDetails(DetailsRecord):
+    """What `tiering update` saves about one time range, in addition to the `CorrectionDetails`."""
+
     updated_field_ids: tuple[int, ...] = ()
-    """The field ids of the columns that the update sets."""
+    """The Iceberg field ids of the columns that the update sets."""
     update_digest: str = ""
     """A hash of the update's statement. Empty if the move undoes or repeats another update."""
     suppressed_triggers: tuple[str, ...] = ()
@@ -181,23 +241,9 @@ class MoveDetails(BaseModel):
     skipped_count: int = 0
     """The number of rows that an undo had to skip. They remain updated, so the move does not count as undone."""
 
-    # Untier
+
+class UntierDetails(DetailsRecord):
+    """What `tiering untier` saves after it has moved a time range back to the hot database."""
+
     mark_number: int = 0
-    """The high-water mark that was written after the hot store had the rows."""
-
-    @classmethod
-    def from_json(cls, stored: Mapping[str, object]) -> MoveDetails:
-        """Parse the stored object. Unknown keys are ignored, and null means the default."""
-        return cls.model_validate({key: value for key, value in stored.items() if value is not None})
-
-    def to_json(self) -> dict[str, object]:
-        """Return the attributes that were set, under their stored keys."""
-        return self.model_dump(mode="json", by_alias=True, exclude_unset=True)
-
-    def to_audit(self) -> dict[str, object]:
-        """Like `to_json`, without the hash of a statement, which may name a person."""
-        return {key: value for key, value in self.to_json().items() if key != "update_digest"}
-
-    def __or__(self, other: MoveDetails) -> MoveDetails:
-        """Combine two updates; the right one wins."""
-        return self.model_copy(update={name: getattr(other, name) for name in other.model_fields_set})
+    """The counter that was then written to the hot database. A lower counter there reveals a later restore."""

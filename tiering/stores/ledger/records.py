@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum
-from typing import Any, TypedDict
+from enum import Enum, auto
+from typing import Any, Generic, TypedDict, TypeVar
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
 from tiering.model.buckets import is_object_url
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.document_location import DocumentLocation, Side
 from tiering.stores.bson.columns import RAW_COLUMN
-from tiering.stores.ledger.move_details import MoveDetails, SupersededCopy
+from tiering.stores.ledger import move_details
+from tiering.stores.ledger.move_details import DetailsRecord, MoveDetails, SupersededCopy
 
 OPEN_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUARANTINED)
 STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMITTED, State.RECLAIMED)
@@ -29,9 +30,42 @@ class Remedy(Enum):
     RESOLVE_CONFLICTS = CONFLICTS_COMMAND
 
 
+class MoveKind(Enum):
+    """What a recorded move really does.
+
+    The stored `Transition` is less precise, because its values were released before some of these kinds existed. An
+    update and a conversion are stored as `delete`. A move from the hot tier directly to S3 is stored as `hot-to-warm`.
+    """
+
+    HOT_TO_WARM = auto()
+    HOT_TO_COLD = auto()
+    WARM_TO_COLD = auto()
+    MERGE = auto()
+    COMPRESS = auto()
+    ARCHIVE = auto()
+    EXPIRE = auto()
+    UNTIER = auto()
+    DELETE = auto()
+    UPDATE = auto()
+    CONVERT = auto()
+
+
+Record = TypeVar("Record", bound=DetailsRecord)
+
+
+class _DetailsView(Generic[Record]):
+    """An attribute of `MoveRecord` that parses one record from the move's JSON details when it is read."""
+
+    def __init__(self, record_class: type[Record]) -> None:
+        self._record_class = record_class
+
+    def __get__(self, move: MoveRecord, owner: type) -> Record:
+        return self._record_class.from_json(move.details.model_extra or {})
+
+
 @dataclass(frozen=True, slots=True)
 class MoveRecord:
-    """One row of tiering.move."""
+    """One row of the table `tiering.move`: a piece of work on one time range of a dataset, and how far it has come."""
 
     move_id: int
     unit: Unit
@@ -49,21 +83,41 @@ class MoveRecord:
     forced_because: str
     lease_epoch: int
 
+    lake_file = _DetailsView(move_details.LakeFileDetails)
+    partition = _DetailsView(move_details.PartitionDetails)
+    merge = _DetailsView(move_details.MergeDetails)
+    compression = _DetailsView(move_details.CompressionDetails)
+    chunk_export = _DetailsView(move_details.ChunkExportDetails)
+    documents = _DetailsView(move_details.DocumentDetails)
+    class_change = _DetailsView(move_details.StorageClassDetails)
+    expiry = _DetailsView(move_details.ExpiryDetails)
+    correction = _DetailsView(move_details.CorrectionDetails)
+    update = _DetailsView(move_details.UpdateDetails)
+    untier = _DetailsView(move_details.UntierDetails)
+
     def __str__(self) -> str:
         return f"{self.transition} {self.unit}"
 
     @property
-    def is_direct_export(self) -> bool:
-        """Whether this move takes hot documents or chunks straight to the lake, skipping the warm tier."""
-        return self.transition is Transition.HOT_TO_WARM and is_object_url(self.target)
+    def kind(self) -> MoveKind:
+        """What the move does. A move that skips the warm tier counts as HOT_TO_WARM until it has recorded its file."""
+        if self.transition is Transition.HOT_TO_WARM and is_object_url(self.target):
+            return MoveKind.HOT_TO_COLD
+        if self.is_correction and self.update.updated_field_ids:
+            return MoveKind.UPDATE
+        if self.is_correction and "selected_count" not in self.correction.model_fields_set:
+            return MoveKind.CONVERT
+        return MoveKind[self.transition.name]
+
+    @property
+    def is_correction(self) -> bool:
+        """Whether the move deletes, updates or converts rows on request, instead of moving them to another place."""
+        return self.transition is Transition.CORRECTION
 
     @property
     def final_transition(self) -> Transition:
-        """The transition under which this move is reported and undone.
-
-        A direct export performs two transitions at once, and counts as warm-to-cold.
-        """
-        return Transition.WARM_TO_COLD if self.is_direct_export else self.transition
+        """The transition under which the move is reported and undone. Every move to S3 counts as warm-to-cold."""
+        return Transition.WARM_TO_COLD if self.kind is MoveKind.HOT_TO_COLD else self.transition
 
     def awaits(self, remedy: Remedy) -> bool:
         """Return whether this move's quarantine message mentions the `remedy` command.
@@ -88,7 +142,7 @@ class MoveUpdate(TypedDict, total=False):
     bytes_after: int
     checkpoints_passed: int
     problem: str
-    details: MoveDetails
+    details: DetailsRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +212,13 @@ def fingerprint_from_json(value: Mapping[str, Any] | None) -> Fingerprint | None
     # Versions 1 and 2 hash documents alike, so an unversioned fingerprint of documents counts as version 2.
     is_of_documents = [column.name for column in columns] == [RAW_COLUMN]
     return Fingerprint(value["rows"], columns, value.get("version", 2 if is_of_documents else 1))
+
+
+def is_same_copy(record: UnitRecord | None, other: UnitRecord | None) -> bool:
+    """Return whether two records of a time range refer to the same version in the same place. None means hot."""
+    if record is None or other is None:
+        return record is other
+    return (record.unit, record.tier, record.location) == (other.unit, other.tier, other.location)
 
 
 def superseding_details(record: UnitRecord) -> MoveDetails:

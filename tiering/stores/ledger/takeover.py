@@ -16,7 +16,13 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import State, Transition, Unit
 from tiering.stores.advisory_locks import LEASE_SPACE
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import (
+    CorrectionDetails,
+    DetailsRecord,
+    DocumentDetails,
+    MoveDetails,
+    UpdateDetails,
+)
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
@@ -176,7 +182,7 @@ def new_move_id(connection: Connection) -> int:
 
 
 def insert_move(
-    connection: Connection, unit: Unit, transition: Transition, state: State, source: str, details: MoveDetails
+    connection: Connection, unit: Unit, transition: Transition, state: State, source: str, details: DetailsRecord
 ) -> MoveRecord:
     """Record a move that was requested instead of planned. The caller has called `block_moves`."""
     move_id = fetch_value(
@@ -185,12 +191,12 @@ def insert_move(
            VALUES (%s, %s, %s, %s, %s, %s, %s, %s) RETURNING move_id""",
         (*astuple(unit), transition, state, source, json.dumps(details.to_json())),
     )
-    return MoveRecord(move_id, unit, transition, state, source, "", details, 0, 0, 0, 0, {}, "", "", 0)
+    return MoveRecord(move_id, unit, transition, state, source, "", MoveDetails() | details, 0, 0, 0, 0, {}, "", "", 0)
 
 
 def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int) -> None:
     """Record that moves were undone, and the unit's generation afterwards. An open move ends without a commit."""
-    details = MoveDetails(undone_generation=generation, has_unretired_source=None)
+    details = MoveDetails(undone_generation=generation) | DocumentDetails(has_unretired_source=None)
     execute(
         connection,
         """UPDATE tiering.move SET details = details || %s::jsonb, lease_epoch = lease_epoch + 1,
@@ -216,21 +222,21 @@ def mark_moves_undone(connection: Connection, unit: Unit) -> None:
 
 def mark_rows_restored(connection: Connection, move: MoveRecord, row_count: int) -> None:
     """Record that the rows which a delete took from a unit have been given back, so its trash need not be kept."""
-    details = json.dumps(MoveDetails(is_given_back=True, restored_count=row_count).to_json())
+    details = json.dumps(CorrectionDetails(is_undone=True, restored_count=row_count).to_json())
     statement = """WITH restored AS (UPDATE tiering.move SET details = details || %s::jsonb
                        WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)
                        RETURNING move_id)
                    UPDATE tiering.trash SET keep_until = NULL
                    WHERE reclaimed_at IS NULL AND move_id IN (TABLE restored)"""
-    execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.details.delete_number))
+    execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.correction.number))
 
 
 def mark_rows_skipped(connection: Connection, move: MoveRecord, skipped_count: int) -> None:
     """Record that the undo of an update has restored a unit's rows, except for this many."""
-    details = json.dumps(MoveDetails(skipped_count=skipped_count).to_json())
+    details = json.dumps(UpdateDetails(skipped_count=skipped_count).to_json())
     statement = """UPDATE tiering.move SET details = details || %s::jsonb
                    WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)"""
-    execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.details.delete_number))
+    execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.correction.number))
 
 
 def cancel_move(connection: Connection, unit: Unit) -> None:

@@ -133,7 +133,7 @@ def find_superseded_file(connection: Connection, unit: Unit, location: str) -> T
             WHERE store = 'lake' AND location = %s AND dataset = %s AND begin_at = %s AND reclaimed_at IS NULL
               AND NOT EXISTS (SELECT FROM tiering.move m WHERE (m.dataset, m.begin_at) = (t.dataset, t.begin_at)
                   AND m.move_id >= t.move_id AND m.transition = %s AND m.state IN ('COMMITTED', 'RECLAIMED'))""",
-        (location, unit.dataset, unit.begin, Transition.DELETE.value),
+        (location, unit.dataset, unit.begin, Transition.CORRECTION.value),
     )
     return TrashRecord(*row) if row else None
 

@@ -453,7 +453,7 @@ def lock_move(connection: Connection, move_id: int) -> MoveRecord:
 def _move_still_applies(move: Move, unit: UnitRecord | None) -> bool:
     """Return whether a planned move still applies to its unit's current state (None: hot)."""
     # Deletes are never planned. The plan only meant to wait for an open one, which has ended since.
-    if move.transition is Transition.DELETE:
+    if move.transition is Transition.CORRECTION:
         return False
     if move.transition is Transition.HOT_TO_WARM:
         return unit is None

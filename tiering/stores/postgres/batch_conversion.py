@@ -15,12 +15,11 @@ from tiering.model import Dataset, Fingerprint, Unit
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute_format, identifier
-from tiering.stores.postgres.conversion import LOADED_TABLE, RowConverter, map_value_errors
+from tiering.stores.postgres.conversion import CONVERTED_TABLE, LOADED_TABLE, RowConverter, map_value_errors
 from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.matching import POSITION, with_positions
 from tiering.stores.postgres.time_settings import use_times
 
-_CONVERTED_TABLE = "pg_temp.tiering_converted"
 _KEYS_TABLE = "pg_temp.tiering_converted_keys"
 _POSITION_NAME = sql.Identifier(POSITION.name)
 
@@ -45,14 +44,14 @@ class BatchConversion:
             self._collects_keys = has_unique_key and converter.changes_any(dataset.key)
             if self._collects_keys:
                 create = "CREATE TEMP TABLE {0} AS SELECT {1} FROM {2} WITH NO DATA; CREATE UNIQUE INDEX ON {0} ({1})"
-                execute_format(connection, create, _KEYS_TABLE, column_list(dataset.key), _CONVERTED_TABLE)
+                execute_format(connection, create, _KEYS_TABLE, column_list(dataset.key), CONVERTED_TABLE)
 
     def convert(self, batch: pa.RecordBatch) -> tuple[Sequence[pa.RecordBatch], Fingerprint]:
         """Convert a batch. Return the affected columns' new data, and the change in their PostgreSQL fingerprint."""
         new_columns = self._converter.columns
         old_columns = self._converter.with_text(self._converter.text_changes)
         loaded = identifier(LOADED_TABLE)
-        converted = identifier(_CONVERTED_TABLE)
+        converted = identifier(CONVERTED_TABLE)
         connection = self._connection
         pgcopy.write_rows(connection, loaded, [*old_columns, POSITION], [with_positions(batch)])
         with map_value_errors(str(self._unit)), use_times(connection, self._converter.conversion.times):
@@ -66,17 +65,17 @@ class BatchConversion:
 
     def _create_converted_table(self, parent: str, bounds: sql.Composable) -> None:
         create = "CREATE TEMP TABLE {} (LIKE {}, {} bigint, CHECK ({})) ON COMMIT DELETE ROWS"
-        execute_format(self._connection, create, _CONVERTED_TABLE, parent, _POSITION_NAME, bounds)
+        execute_format(self._connection, create, CONVERTED_TABLE, parent, _POSITION_NAME, bounds)
         needed_names = {column.name for column in self._converter.columns}
         for name, _, _ in partitions.described_columns(self._connection, parent):
             if name not in needed_names:
-                execute_format(self._connection, "ALTER TABLE {} DROP {}", _CONVERTED_TABLE, sql.Identifier(name))
+                execute_format(self._connection, "ALTER TABLE {} DROP {}", CONVERTED_TABLE, sql.Identifier(name))
 
     def _insert_converted_rows(self) -> None:
         execute_format(
             self._connection,
             "INSERT INTO {0} ({1}, {2}) SELECT {1}, converted.* FROM {3}, LATERAL ({4}) converted",
-            _CONVERTED_TABLE,
+            CONVERTED_TABLE,
             _POSITION_NAME,
             column_list([column.name for column in self._converter.columns]),
             LOADED_TABLE,
@@ -84,4 +83,4 @@ class BatchConversion:
         )
         if self._collects_keys:
             statement = "INSERT INTO {} SELECT {} FROM {}"
-            execute_format(self._connection, statement, _KEYS_TABLE, column_list(self._key), _CONVERTED_TABLE)
+            execute_format(self._connection, statement, _KEYS_TABLE, column_list(self._key), CONVERTED_TABLE)

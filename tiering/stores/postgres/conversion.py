@@ -12,16 +12,18 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Column, Dataset, Kind
+from tiering.model import Column, Dataset, Fingerprint, Kind
 from tiering.model.migration import ChangeKind, Conversion, ValueChange
-from tiering.model.time_settings import SqlSettings, TimeSettings
+from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
+from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.matching import POSITION, mentions_name
 from tiering.stores.postgres.rows.sealed import allow_writes
 from tiering.stores.postgres.time_settings import may_differ_in_psql, use_times
 
 LOADED_TABLE = "pg_temp.tiering_unconverted"
+CONVERTED_TABLE = "pg_temp.tiering_converted"
 PREVIEW_ROWS = 5
 
 
@@ -127,17 +129,22 @@ class RowConverter:
                 hint = f"Pass one --set for each column. An expression can use these columns: {names}."
                 raise errors.BadArgument("convert", dataset_name, cause, hint) from exc
 
-    def insert(self, connection: Connection, stage: str, relation: sql.Composable, text_ids: Collection[int]) -> int:
-        """Fill a table with the converted rows of a relation, and count them."""
-        statement = sql.SQL("INSERT INTO {} ({}) SELECT {} FROM (SELECT {} FROM {}) moved").format(
-            identifier(stage),
-            column_list([column.name for column in self.columns]),
-            sql.SQL(", ").join(map(self._output, self.columns)),
-            self._inputs(text_ids),
-            relation,
-        )
+    def insert(
+        self, connection: Connection, stage: str, rows: sql.Composable, text_ids: Collection[int], key: Sequence[str]
+    ) -> tuple[int, Fingerprint]:
+        """Insert the converted `rows` into the table `stage`. Return their number, and how their checksum changed."""
+        needed = self.with_needed_columns(key)
+        # An expression such as gen_random_uuid() cannot be evaluated twice, so the results are kept to be hashed.
+        statements = """CREATE TEMP TABLE {0} (LIKE {1}) ON COMMIT DROP;
+                        INSERT INTO {0} ({2}) SELECT {3} FROM (SELECT {4} FROM {5}) moved;
+                        INSERT INTO {1} ({2}) SELECT {2} FROM {0}"""
+        names = column_list([column.name for column in self.columns])
+        outputs = sql.SQL(", ").join(map(self._output, self.columns))
         with map_value_errors(stage), use_times(connection, self.conversion.times):
-            return execute(connection, statement)
+            execute_format(connection, statements, CONVERTED_TABLE, stage, names, outputs, self._inputs(text_ids), rows)
+        with use_times(connection, TIERING_TIMES):  # the caller may have set the application's time zone
+            after = fingerprint(connection, identifier(CONVERTED_TABLE), needed.columns, key)
+            return after.row_count, after - fingerprint(connection, rows, needed.with_text(text_ids), key)
 
     def select_outer_row(self, columns: Sequence[Column], text_ids: Collection[int]) -> sql.Composed:
         """Return a subquery for the converted values of the enclosing statement's current row."""
