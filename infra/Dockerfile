@@ -23,7 +23,7 @@ FROM base AS requirements
 ARG EXTRAS=
 WORKDIR /build
 COPY pyproject.toml constraints.txt infra/requirements.py ./
-RUN python requirements.py "${EXTRAS}" > requirements.txt
+RUN python requirements.py "httpfs,${EXTRAS}" > requirements.txt
 
 FROM base AS dependencies
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 \

@@ -29,7 +29,7 @@ def test_checked_in_file_is_what_the_shipped_policy_gives(derived):
     result = derived(SHIPPED)
     assert (result.document["deployments"], result.notes) == (load(text)["deployments"], [])
     assert all("tiering" in entry["tags"] for entry in result.document["deployments"])
-    assert f'"prefect=={result.document["prefect-version"]}"' in (PROJECT / "pyproject.toml").read_text()
+    assert f'"prefect>={result.document["prefect-version"]},' in (PROJECT / "pyproject.toml").read_text()
 
 
 @pytest.mark.parametrize("commit", RELEASES)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
+from tests.support.iceberg_reader import require_extension_wheels
 from tiering import errors
 from tiering.query.stores.duck import _extension_path, duckdb_connection
 from tiering.stores.objects.s3 import S3Objects
@@ -18,6 +19,7 @@ NOWHERE = S3Objects("http://127.0.0.1:1", "none", SecretStr("key"), SecretStr("s
 
 
 def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_extension_wheels()
     genuine = _extension_path("avro")
     damaged = tmp_path / "duckdb_extension_avro" / genuine.relative_to(genuine.parents[2])
     damaged.parent.mkdir(parents=True)

@@ -90,7 +90,7 @@ def preload(extras: Collection[Extra]) -> None:
                 log.warning("the extra `%s` cannot be imported: %s", module._extra.name, exc)
 
 
-_LAKE_PACKAGES = ("botocore", "duckdb", "duckdb_extension_httpfs", "numba", "pyiceberg", "redis", "tenacity")
+_LAKE_PACKAGES = ("botocore", "duckdb", "fsspec", "numba", "pyiceberg", "redis", "tenacity")
 
 DOCUMENTS = Extra("documents", "MongoDB's documents", ("pymongo",))
 ARROW = Extra("arrow", "Arrow tables and DataFrames", ("pyarrow", "pandas"))

@@ -28,7 +28,7 @@ class Engine:
             self.connection = cleanup.enter_context(open_engine(stores, f"{memory_bytes}B", threads=1))
             connect_to_lake(self.connection, stores.objects)
             self.connection.execute(_SETTINGS)
-            if not self.credentials.is_renewable:  # else botocore makes the requests
+            if not self.connection.filesystem_is_registered("s3"):  # else botocore makes the requests
                 self.connection.execute("SET httpfs_connection_caching = true")
             self.close = cleanup.pop_all().close
 

@@ -39,7 +39,7 @@ def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequ
         # Integers of one type have one spelling, so the usual numeric `_id`s need not be held in memory.
         if newer_types | _list_number_types(engine, _select_cold(scan, files)) in ({"Int"}, {"Long"}):
             return None
-        newer = engine.execute(
+        newer = engine.sql(
             f"""FROM (SELECT _id, true AS is_hot, '-infinity'::TIMESTAMPTZ AS begins, 'infinity'::TIMESTAMPTZ AS ends
                       FROM {late} UNION ALL SELECT _id, false, '-infinity', 'infinity' FROM {sealed}
                       UNION ALL SELECT _id, false, begins, ends FROM {superseded}) WHERE {_HAS_NUMBER}"""
@@ -71,7 +71,7 @@ def find_hidden_versions(engine: duck.Connection, scan: DatasetScan, files: Sequ
     hot = f"SELECT _id FROM {_table(scan, 'late')}"
     with duck.map_errors("read", scan.dataset.name):
         # Without IS TRUE this is a semi join, for which DuckDB keeps the lake's `_id`s in memory, not the hot ones.
-        return engine.execute(f"FROM ({moved}) WHERE (_id IN ({hot})) IS TRUE").to_arrow_table()
+        return engine.sql(f"FROM ({moved}) WHERE (_id IN ({hot})) IS TRUE").to_arrow_table()
 
 
 def _list_number_types(engine: duck.Connection, select: str) -> set[str]:
@@ -98,7 +98,7 @@ def _select_cold(scan: DatasetScan, files: Sequence[str]) -> str:
 
 
 def _select_matching(engine: duck.Connection, select: str, keys: pa.Array) -> pa.Table:
-    reader = engine.execute(f"FROM ({select}) WHERE starts_with(_id, '{{')").to_arrow_reader(IDS_AT_ONCE)
+    reader = engine.sql(f"FROM ({select}) WHERE starts_with(_id, '{{')").to_arrow_reader(IDS_AT_ONCE)
     return pa.Table.from_batches([batch.filter(is_among(batch["_id"], keys)) for batch in reader], reader.schema)
 
 

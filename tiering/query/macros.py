@@ -123,7 +123,7 @@ class Macros:
             raise column_error(
                 macro.origin, f"has {count:,} distinct values in the time range; at most {limit} are compared"
             )
-        distinct_texts = self.engine.execute("FROM tiering_texts").to_arrow_table().column(0).to_pylist()
+        distinct_texts = self.engine.table("tiering_texts").to_arrow_table().column(0).to_pylist()
         with _explain_comparison_errors(macro.origin):
             groups = catalog.group_equal_values(self.database, macro.origin.type, distinct_texts)
         rank = self._index_expression(f"{macro.name}_first", [group[0] for group in groups])

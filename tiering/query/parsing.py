@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import accumulate
 
 from tiering.query.plan.syntax import BadQuery, Node, measure_constant_depth, measure_depth, require_select
 from tiering.query.stores import duck
@@ -36,8 +37,12 @@ def parse_select(engine: duck.Connection, text: str) -> Iterator[Node]:
     """
     if len(text) > CHARACTERS_MAX:
         raise _too_long_error(len(text), CHARACTERS_MAX, "characters")
-    if len(text) > TOKENS_MAX and (token_count := duck.count_tokens(text)) > TOKENS_MAX:
-        raise _too_long_error(token_count, TOKENS_MAX, "tokens (words, values and commas)")
+    tokens = duck.find_tokens(text) if len(text) > TOKENS_MAX or text.count("(") > DEPTH_MAX else {}
+    if len(tokens) > TOKENS_MAX:
+        raise _too_long_error(len(tokens), TOKENS_MAX, "tokens (words, values and commas)")
+    # Checked before parsing, because DuckDB 2 needs gigabytes of memory for a few thousand unclosed parentheses.
+    if max(accumulate({b"(": 1, b")": -1}.get(token, 0) for token in tokens.values()), default=0) > DEPTH_MAX:
+        raise _too_deep_error()
     with ExitStack() as stack:
         try:
             tree = duck.parse_sql(engine, text)

@@ -205,8 +205,8 @@ def run_statement(
 def _execute(engine: duck.Connection, text: str, spool: ResultSpool | None) -> pa.Table:
     """Run a statement and return its result. With `spool`, write the rows there and return an empty table."""
     if spool is None:
-        return engine.execute(text).to_arrow_table()
-    relation = engine.sql(text)
+        return duck.run_select(engine, text).to_arrow_table()
+    relation = engine.sql(duck.remove_semicolons(text))
     relation.create_view("tiering result")
     spool.fill(stream_result(engine, 'FROM "tiering result"', types=list(map(str, relation.types))))
     return pa.Table.from_batches([], spool.schema).rename_columns(relation.columns)

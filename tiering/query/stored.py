@@ -122,7 +122,8 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
             first_times = f"SELECT {time} FROM {rows} ORDER BY 1{direction} LIMIT {selection.limit}"
             rows += f" AND {time} {edge}({time}) FROM ({first_times}))"
         statement = f"SELECT {select_list} FROM {rows} ORDER BY {', '.join(key + direction for key in order)}"
-        return engine.execute(statement + (f" LIMIT {selection.limit}" if selection.limit else "")).to_arrow_table()
+        limit = f" LIMIT {selection.limit}" if selection.limit else ""
+        return duck.run_select(engine, statement + limit).to_arrow_table()
 
 
 def _range_bounds(dataset: Dataset, span: Span) -> tuple[BoundFilter, ...]:
@@ -158,7 +159,7 @@ def _text_expression(column: Column) -> str:
 
 def _distinct_texts(engine: duck.Connection, rows: str, column: Column) -> pa.Table:
     text = _text_expression(column)
-    return engine.execute(f"SELECT DISTINCT {text} FROM {rows} AND {text} IS NOT NULL").to_arrow_table()
+    return engine.sql(f"SELECT DISTINCT {text} FROM {rows} AND {text} IS NOT NULL").to_arrow_table()
 
 
 def _filter_condition(engine: duck.Connection, rows: str, column: Column, equality: EqualityFilter) -> str:

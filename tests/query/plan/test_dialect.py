@@ -1,11 +1,9 @@
 """Warnings about the dialect follow the types of the operands, so ordinary statements have none."""
 
-import duckdb
-
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.query.plan import dialect
 from tiering.query.plan.syntax import require_select
-from tiering.query.stores.duck import parse_sql
+from tiering.query.stores.duck import duckdb_connection, parse_sql
 
 TYPES = {"id": "bigint", "qty": "integer", "price": "numeric(9,2)", "load": "double precision", "due": "date"}
 COLUMNS = plan_columns([(name, kind, name in ("id", "due")) for name, kind in TYPES.items()])
@@ -31,7 +29,7 @@ WARNINGS = {
 
 
 def test_warnings_that_do_not_depend_on_the_data():
-    with duckdb.connect() as engine:
+    with duckdb_connection(None) as engine:
         for rest, expected in WARNINGS.items():
             text = f"SELECT {rest}"
             differences = dialect.find_differences(require_select(parse_sql(engine, text)), text, COLUMNS)

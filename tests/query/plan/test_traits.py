@@ -1,6 +1,5 @@
 """Warnings about collations, NULLs and time settings follow the operands' types through aliases."""
 
-import duckdb
 import pytest
 
 from tiering.lifecycle.plan.columns import plan_columns
@@ -16,7 +15,7 @@ from tiering.query.plan.times import (
     may_depend_on_zone,
 )
 from tiering.query.plan.traits import StatementValues
-from tiering.query.stores.duck import parse_sql
+from tiering.query.stores.duck import duckdb_connection, parse_sql
 
 TYPES = {"id": "bigint", "n": "integer", "name": "text", "ts": "timestamp with time zone", "day": "date"}
 COLUMNS = plan_columns([(name, kind, name in ("id", "ts")) for name, kind in TYPES.items()])
@@ -26,7 +25,7 @@ IF_DATA = "if the rows bring it out"
 
 
 def parse(text):
-    with duckdb.connect() as engine:
+    with duckdb_connection(None) as engine:
         select = require_select(parse_sql(engine, text))
     return select, StatementValues(select, COLUMNS)
 

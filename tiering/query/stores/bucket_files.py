@@ -1,6 +1,7 @@
-"""A file system through which DuckDB reads the lake with botocore, for credentials that expire.
+"""A file system through which DuckDB reads the lake with botocore.
 
-httpfs keeps the credentials with which a statement began, so a long query would outlive them.
+It is used if DuckDB's own S3 client, the extension httpfs, is not installed. It is also used for credentials that
+expire: httpfs keeps the credentials with which a statement began, so a long query would outlive them.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ import importlib.util
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -28,10 +28,13 @@ from tiering.stores.ports import Bucket, S3Credentials
 Connection = duckdb.DuckDBPyConnection
 
 FILE_EXTENSIONS = ("httpfs",)
+IS_VERSION_1 = duckdb.__version__.startswith("1.")
 
 OFFLINE_CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
     "autoload_known_extensions": False,
+    # This also selects the format of `parse_sql`'s syntax trees, so that DuckDB 1.5 and 2 use the same one.
+    "storage_compatibility_version": "v1.4.0",
 }
 
 SESSION_SETTINGS = "SET enable_progress_bar = false; SET enable_caching_operators = false"
@@ -40,6 +43,13 @@ SESSION_SETTINGS = "SET enable_progress_bar = false; SET enable_caching_operator
 The bar would mix with Tiering's output. A caching filter or join buffers 2,048 rows of any size, which can exceed the
 memory limit.
 """
+
+_VERSION_1_SETTINGS = (
+    "regex_match_operator_semantics = 'full'",
+    "error_on_division_by_zero = false",
+    "lambda_syntax = 'ENABLE_SINGLE_ARROW'",
+)
+"""Settings that make DuckDB 2 evaluate `~`, `1 % 0` and `x -> x + 1` as DuckDB 1.5 does."""
 
 SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
 COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
@@ -79,6 +89,9 @@ def duckdb_connection(
             connection.execute(f"SET TimeZone = 'UTC'; {SESSION_SETTINGS}")
             # Any SELECT can read settings. DuckDB cannot use a proxy URL with a password anyway.
             connection.execute("SET http_proxy = regexp_replace(current_setting('http_proxy'), '.*@.*', '')")
+            for setting in () if IS_VERSION_1 else _VERSION_1_SETTINGS:
+                with suppress(duckdb.CatalogException):  # a later version may remove a deprecated setting
+                    connection.execute(f"SET {setting}")
         if objects is not None:
             connect_to_lake(connection, objects, extensions)
     except BaseException:
@@ -111,15 +124,17 @@ def connect_to_lake(
 ) -> None:
     """Load extensions and give DuckDB the bucket's credentials, once. `FILE_EXTENSIONS` are enough for `read_parquet`.
 
+    Without a wheel of httpfs for this DuckDB version, or with credentials that expire, botocore reads the files.
+
     Raises:
-        SettingsError: an extension's wheel is missing or does not match DuckDB's version.
+        SettingsError: the wheel of another extension is missing or does not match DuckDB's version.
     """
     with map_errors("open", "DuckDB"):
         if connection.execute("SELECT getvariable('has_lake')").fetchall()[0][0]:
             return
         keys = objects.credentials()
-        if keys.is_renewable and extensions == FILE_EXTENSIONS:
-            from tiering.query.stores.bucket_files import BucketFiles  # deferred: fixed keys need no fsspec
+        if extensions == FILE_EXTENSIONS and (keys.is_renewable or _extension_path("httpfs") is None):
+            from tiering.query.stores.bucket_files import BucketFiles  # deferred: httpfs needs no fsspec
 
             connection.register_filesystem(BucketFiles(objects))
         else:
@@ -145,9 +160,12 @@ def _check_signatures(extensions: tuple[str, ...]) -> None:
 
 def _load_extensions(connection: duckdb.DuckDBPyConnection, extensions: Sequence[str]) -> None:
     for name in extensions:
-        path = str(_extension_path(name)).replace("'", "''")
+        if (path := _extension_path(name)) is None:
+            cause = f"the Python package with this extension is not installed for DuckDB {duckdb.__version__}"
+            hint = f"Install duckdb-extension-{name}=={duckdb.__version__}."
+            raise errors.SettingsError("load extension", name, cause, hint)
         with map_errors("load extension", name):
-            connection.execute(f"LOAD '{path}'")
+            connection.load_extension(str(path))
 
 
 def set_time_zone(connection: duckdb.DuckDBPyConnection, time_zone: str) -> None:
@@ -182,6 +200,23 @@ def in_time_zone(connection: duckdb.DuckDBPyConnection, time_zone: str) -> Itera
         set_time_zone(connection, "UTC")
 
 
+def run_select(connection: duckdb.DuckDBPyConnection, statement: str, parameters: Sequence[object] = ()) -> Any:
+    """Start a query whose result is then read with `to_arrow_table` or `to_arrow_reader`.
+
+    In DuckDB 2, `execute` keeps the whole result in memory. In DuckDB 1.5, `sql` does so if there are parameters.
+    """
+    return connection.execute(statement, parameters) if IS_VERSION_1 else connection.sql(statement, params=parameters)
+
+
+def remove_semicolons(statement: str) -> str:
+    """Remove the semicolons around a statement, because DuckDB 2 cannot create a view from it otherwise."""
+    text = bytearray(statement.encode())
+    for offset, first_byte in find_tokens(statement).items():
+        if first_byte == b";":
+            text[offset] = ord(" ")
+    return text.decode()
+
+
 def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
     """Return the syntax tree of a text, or the description of its syntax error."""
     with map_errors("parse", "SQL"):
@@ -189,9 +224,10 @@ def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str
     return dict(json.loads(tree))
 
 
-def count_tokens(statement: str) -> int:
-    """Count the words, constants and operators of a text, without parsing it."""
-    return len(duckdb.tokenize(statement))
+def find_tokens(statement: str) -> dict[int, bytes]:
+    """Map the byte offset of each word, constant and operator of a text to its first byte, without parsing the text."""
+    encoded = statement.encode()
+    return {offset: encoded[offset : offset + 1] for offset, _ in duckdb.tokenize(statement)}
 
 
 def query_text(connection: duckdb.DuckDBPyConnection, select: Mapping[str, Any]) -> str:
@@ -321,19 +357,10 @@ def is_decoding_error(error: BaseException) -> bool:
     return type(error) in file_errors and _FILE_ERROR.search(str(error)) is not None
 
 
-def _extension_path(name: str) -> Path:
+def _extension_path(name: str) -> Path | None:
+    """Return the file of an extension, or None if its wheel is not installed for this version of DuckDB."""
     spec = importlib.util.find_spec(f"duckdb_extension_{name}")
-    hint = f"Install duckdb-extension-{name}=={duckdb.__version__}."
     if spec is None or spec.origin is None:
-        raise errors.SettingsError(
-            "load extension", name, "the Python package with this DuckDB extension is not installed", hint
-        )
+        return None
     path = Path(spec.origin).parent / "extensions" / f"v{duckdb.__version__}" / f"{name}.duckdb_extension"
-    if not path.exists():
-        raise errors.SettingsError(
-            "load extension",
-            name,
-            f"the installed package of this extension is not for DuckDB {duckdb.__version__}",
-            hint,
-        )
-    return path
+    return path if path.exists() else None

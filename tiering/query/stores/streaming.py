@@ -37,7 +37,7 @@ def stream_result(
             types = [str(column[1]) for column in description]
             aliases = [f"c{number}" for number in range(len(types))]
         statement = _pad_rows(select, dict(zip(aliases, types, strict=True)))
-        reader = connection.execute(statement, parameters).to_arrow_reader(_BATCH_ROWS)
+        reader = duck.run_select(connection, statement, parameters).to_arrow_reader(_BATCH_ROWS)
         is_empty = True
         for batch in reader:
             if row_count := batch["is_row"].true_count:

@@ -21,6 +21,7 @@ from pathlib import Path
 import duckdb
 import psycopg2
 
+from tests.support.iceberg_reader import require_extension_wheels
 from tests.support.setups.installation import Installation
 from tiering.errors import TieringError
 from tiering.query.stores.duck import OFFLINE_CONFIG
@@ -139,6 +140,7 @@ def is_same_value(value, expected):
 
 
 def open_tpch():
+    require_extension_wheels()
     extensions = importlib.resources.files("duckdb_extension_tpch") / "extensions" / f"v{duckdb.__version__}"
     engine = duckdb.connect(config={**OFFLINE_CONFIG, "threads": 1})
     engine.execute("SET enable_progress_bar = false")
