@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from prefect import get_client, runtime, task
 
-from tasks.options import BOUNDED
+from .options import BOUNDED
 
 
 def can_hand_over() -> bool:

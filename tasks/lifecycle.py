@@ -13,10 +13,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from prefect import State, get_run_logger, runtime, task
 from prefect.states import Completed, Failed
 
-from tasks import report
-from tasks.options import EFFECT, PLAN
-from tasks.reconcile import reconcile_if_routine
-from tasks.stores import open_task_stores
 from tiering import context, corrections, lifecycle
 from tiering.lifecycle import integrity, space
 from tiering.lifecycle.plan import LateRows, MoveStep, StepFailed
@@ -27,6 +23,11 @@ from tiering.model.space import BudgetWait, SpaceUsage
 from tiering.model.tenants import TenantExpiry
 from tiering.model.text import abbreviate, plural
 from tiering.settings import load_settings
+
+from . import report
+from .options import EFFECT, PLAN
+from .reconcile import reconcile_if_routine
+from .stores import open_task_stores
 
 if TYPE_CHECKING:
     from tiering.lifecycle import GroupOutcome

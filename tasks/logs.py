@@ -37,7 +37,8 @@ def prepare_logging() -> None:
     for name in ("prefect.engine", "prefect.flow_runs", "prefect.task_runs"):
         logging.getLogger(name).addFilter(_shorten_record)
     factory = logging.getLogRecordFactory()
-    if getattr(factory, "func", None) is not _create_record:
+    # This module can be loaded twice, as `tasks.logs` and as `tiering.tasks.logs`.
+    if not (isinstance(factory, functools.partial) and is_shipped(factory.func)):
         logging.setLogRecordFactory(functools.partial(_create_record, factory))
 
 

@@ -15,10 +15,6 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from prefect import State, Task, allow_failure, get_run_logger, runtime, task
 
-from tasks.lifecycle import check, choose_datasets, commit, copy, group_of, seal, take_receipts, verify
-from tasks.options import EFFECT, ONCE
-from tasks.run_steps import TaskSteps
-from tasks.stores import open_task_stores
 from tiering import errors, lifecycle
 from tiering.context import load_policies, reuse_stores, select_families
 from tiering.ingest import files
@@ -36,6 +32,11 @@ from tiering.lifecycle.plan import (
 from tiering.model import Dataset, Receipt, Transition
 from tiering.model.text import abbreviate, plural
 from tiering.settings import load_settings
+
+from .lifecycle import check, choose_datasets, commit, copy, group_of, seal, take_receipts, verify
+from .options import EFFECT, ONCE
+from .run_steps import TaskSteps
+from .stores import open_task_stores
 
 if TYPE_CHECKING:
     from tiering.ingest.files.api import LoadedFile

@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING
 
 from prefect import task
 
-from tasks.artifacts import artifact_key, publish_table
-from tasks.options import EFFECT
-from tasks.outcomes import failed_if
-from tasks.watchdog import watch_progress
 from tiering import erasure, recovery
 from tiering.context import open_current_stores
 from tiering.model.reconcile import Reconciled
+
+from .artifacts import artifact_key, publish_table
+from .options import EFFECT
+from .outcomes import failed_if
+from .watchdog import watch_progress
 
 if TYPE_CHECKING:
     from tiering.stores.opening import Stores

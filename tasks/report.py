@@ -6,12 +6,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tasks.artifacts import ROWS_MAX, artifact_key, format_time_cell, publish_page, publish_table
 from tiering.lifecycle import integrity
 from tiering.model import Plan, Receipt, Stay
 from tiering.model.space import SpaceUsage
 from tiering.model.text import Link, markdown, one_line, plural
 from tiering.settings import load_settings
+
+from .artifacts import ROWS_MAX, artifact_key, format_time_cell, publish_page, publish_table
 
 if TYPE_CHECKING:
     from tiering.lifecycle import SweepResult

@@ -12,10 +12,6 @@ from typing import Any
 
 from prefect import get_run_logger
 
-from tasks import artifacts, lifecycle, report
-from tasks.backlog import can_hand_over, continue_backlog
-from tasks.logs import is_self_explanatory
-from tasks.stages import Stage, after
 from tiering.context import load_policies, reuse_stores, select_families
 from tiering.lifecycle import MoveRun
 from tiering.lifecycle.plan import FLOW_TRANSITIONS, LateRows, MoveGroup
@@ -25,6 +21,11 @@ from tiering.model.space import BudgetWait
 from tiering.model.tenants import TenantExpiry
 from tiering.model.text import plural
 from tiering.settings import load_settings
+
+from . import artifacts, lifecycle, report
+from .backlog import can_hand_over, continue_backlog
+from .logs import is_self_explanatory
+from .stages import Stage, after
 
 
 @dataclass

@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from tasks.watchdog import watch_progress
 from tiering import context
+
+from .watchdog import watch_progress
 
 if TYPE_CHECKING:
     from tiering.stores.opening import Stores

@@ -23,11 +23,12 @@ from prefect.context import FlowRunContext, TaskRunContext
 from prefect.logging.handlers import APILogWorker
 from prefect.states import Failed
 
-from tasks.logs import is_shipped, prepare_logging
 from tiering import embedded, monitor
 from tiering.errors import NoProgress
 from tiering.settings import load_watchdog_settings
 from tiering.stores import activity
+
+from .logs import is_shipped, prepare_logging
 
 if TYPE_CHECKING:
     from tiering.monitor import ProgressWatchdog

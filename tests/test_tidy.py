@@ -206,7 +206,7 @@ def imports(source: Source) -> Iterator[Finding]:
     """Drivers stay in their adapters, and Prefect at the edge."""
     for line, name in source.imports():
         outside = _longest(name, THIRD_PARTY)  # type: ignore[arg-type]
-        if name.startswith("."):
+        if name.startswith(".") and not source.within("tasks"):  # `tiering.tasks` loads these under another name
             yield line, f"relative import of {name}: write the full path"
         elif outside and not source.within(*THIRD_PARTY[outside][0]):
             yield line, f"{name} belongs to {', '.join(THIRD_PARTY[outside][0])}: {THIRD_PARTY[outside][1]}"

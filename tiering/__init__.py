@@ -4,5 +4,5 @@ There is one package per feature; CONTRIBUTING.md lists them, and which may impo
 holds the pure decisions, and `stores` the adapters that only this feature uses. Other packages import only its door:
 `api.py`, and the names that an `__init__.pyi` lists.
 
-Applications import this package; it never imports Prefect.
+Applications import this package; only `tiering.tasks` imports Prefect.
 """

@@ -28,20 +28,21 @@ class _OursFirst:
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, [PLACES[name]]) if path is None and name in PLACES else None
-        if spec is not None and spec.submodule_search_locations is not None:
-            folders = [os.path.join(entry or os.getcwd(), name) for entry in sys.path]
-            locations = spec.submodule_search_locations
-            locations.extend(
-                folder for folder in dict.fromkeys(folders) if folder not in locations and os.path.isdir(folder)
-            )
-        return spec
+        return PathFinder.find_spec(name, [PLACES[name]]) if path is None and name in PLACES else None
 
 
 def prefer_our_packages() -> None:
     """Import `tiering`, `tasks`, `flows` and `deployments` from this project, whatever comes first on `sys.path`."""
     if _OursFirst not in sys.meta_path:
         sys.meta_path.insert(0, _OursFirst)
+
+
+def release_package_names() -> None:
+    """Let the next `import tasks` or `import flows` find what a plain Python process would, such as a user's module."""
+    # This file also runs as `__main__`, so there can be two classes of this name.
+    sys.meta_path[:] = [finder for finder in sys.meta_path if getattr(finder, "__name__", "") != _OursFirst.__name__]
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("tasks", "flows")]:
+        del sys.modules[name]
 
 
 def command_of(module: str, *arguments: str) -> list[str]:

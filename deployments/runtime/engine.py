@@ -23,7 +23,7 @@ import sys
 import time
 from typing import NoReturn
 
-from tiering.launch import command_of
+from tiering.launch import PROJECT, command_of, release_package_names
 
 SOCKET = "engine.sock"
 APPLY = "--apply"
@@ -62,7 +62,7 @@ def main() -> None:
             command = command_of("prefect", *arguments)
         os.execv(command[0], command)
     watch_parent(os.getppid(), signal.SIGKILL)
-    run_flow(os.environ["PREFECT__FLOW_RUN_ID"])
+    run_flow()
 
 
 def has_fork_server() -> bool:
@@ -190,13 +190,21 @@ def watch_parent(parent: int, signum: signal.Signals) -> None:
     threading.Thread(target=poll, name="watch parent", daemon=True).start()
 
 
-def run_flow(run: str) -> None:
+def run_flow() -> None:
     """Run Prefect's engine in this process, unless a later run of the same schedule is due as well."""
-    from uuid import UUID
+    from prefect import get_client, runtime
 
     from deployments.runtime.lateness import skip_if_superseded
 
-    if not skip_if_superseded(UUID(run)):
-        sys.argv = ["prefect.engine"]
-        sys.modules.pop("prefect.engine", None)
-        runpy.run_module("prefect.engine", run_name="__main__", alter_sys=True)
+    with get_client(sync_client=True) as client:
+        run = client.read_flow_run(runtime.flow_run.id)
+        deployment = client.request("GET", "/deployments/{id}", path_params={"id": run.deployment_id}).json()
+        if skip_if_superseded(client, run, deployment):
+            return
+    # Our entrypoints look like `flows.sweep.sweep`. Any other flow may import its own `tasks` or `flows`.
+    module = str(deployment["entrypoint"]).rpartition(".")[0]
+    if not (module.startswith("flows.") and os.path.exists(f"{PROJECT}/{module.replace('.', '/')}.py")):
+        release_package_names()
+    sys.argv = ["prefect.engine"]
+    sys.modules.pop("prefect.engine", None)
+    runpy.run_module("prefect.engine", run_name="__main__", alter_sys=True)

@@ -100,7 +100,12 @@ def preload() -> bool:
     """
     try:
         for name in PRELOADED:
-            importlib.import_module(name)
+            try:
+                importlib.import_module(name)
+            except ModuleNotFoundError as exc:
+                if not name.startswith(("prefect.", "anyio.")):  # only these may move in another version
+                    raise
+                log.warning("%s is not preloaded, so flow runs may start more slowly: %s", name, exc)
         for file in sorted(Path(PROJECT, "flows").glob("[a-z]*.py")):
             importlib.import_module(f"flows.{file.stem}")
         _build_models()
@@ -208,7 +213,7 @@ def _run_request(keeper: int, request: Mapping[str, Any], streams: list[int]) ->
     if request["arguments"]:
         run_prefect(request["arguments"])
     else:
-        run_flow(environment["PREFECT__FLOW_RUN_ID"])
+        run_flow()
     return 0
 
 

@@ -6,9 +6,8 @@ Every flow of this project processes whatever is due when it runs, so a later ru
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from uuid import UUID
 
-from prefect.client.orchestration import SyncPrefectClient, get_client
+from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.filters import (
     FlowRunFilter,
     FlowRunFilterDeploymentId,
@@ -20,28 +19,25 @@ from prefect.client.schemas.objects import FlowRun, StateType
 from prefect.client.schemas.sorting import FlowRunSort
 from prefect.states import Cancelled
 
-from tiering.config.prefect_api import read_mark
+from tiering.config.prefect_api import Entry, read_mark
 
 LATE = timedelta(seconds=60)
 
 
-def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
+def skip_if_superseded(client: SyncPrefectClient, run: FlowRun, deployment: Entry, now: datetime | None = None) -> bool:
     """Mark all but the newest of a schedule's late runs as Skipped; return whether this run is one of them."""
     now = now or datetime.now(UTC)
-    with get_client(sync_client=True) as client:
-        run = client.read_flow_run(run_id)
-        if not run.auto_scheduled or run.expected_start_time is None or run.expected_start_time > now - LATE:
-            return False
-        deployment = client.request("GET", "/deployments/{id}", path_params={"id": run.deployment_id}).json()
-        if not read_mark(deployment):
-            return False  # another project uses our pool
-        late_runs = [sibling for sibling in _list_due_runs(client, run, now) if sibling.id != run.id]
-        newest = max([run, *late_runs], key=_expected_start)
-        name = f"{client.read_flow(run.flow_id).name}/{deployment['name']}"
-        for sibling in [run, *late_runs]:
-            if sibling is not newest:
-                _mark_skipped(client, sibling, name, newest)
-        return newest is not run
+    if not run.auto_scheduled or run.expected_start_time is None or run.expected_start_time > now - LATE:
+        return False
+    if not read_mark(deployment):
+        return False  # another project uses our pool
+    late_runs = [sibling for sibling in _list_due_runs(client, run, now) if sibling.id != run.id]
+    newest = max([run, *late_runs], key=_expected_start)
+    name = f"{client.read_flow(run.flow_id).name}/{deployment['name']}"
+    for sibling in [run, *late_runs]:
+        if sibling is not newest:
+            _mark_skipped(client, sibling, name, newest)
+    return newest is not run
 
 
 def _mark_skipped(client: SyncPrefectClient, run: FlowRun, deployment: str, newest: FlowRun) -> None:

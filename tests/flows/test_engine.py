@@ -244,7 +244,8 @@ def run_dry(processes: WorkerProcesses, project: Path) -> int:
 
 @pytest.mark.slow
 def test_only_the_newest_late_run_executes(applied: None, client: SyncPrefectClient) -> None:
-    deployment = client.request("GET", f"/deployments/name/{DEPLOYMENT}").json()["id"]
+    definition = client.request("GET", f"/deployments/name/{DEPLOYMENT}").json()
+    deployment = definition["id"]
     tomorrow = datetime.now(UTC) + timedelta(days=1)
     client.request(
         "POST", f"/deployments/{deployment}/schedule", json={"start_time": tomorrow.isoformat(), "min_runs": 4}
@@ -254,8 +255,8 @@ def test_only_the_newest_late_run_executes(applied: None, client: SyncPrefectCli
     last = datetime.fromisoformat(runs[2]["expected_start_time"])
     now = last + timedelta(minutes=5)  # as if the machine had slept until then
     first, second, third, *later = [UUID(run["id"]) for run in runs]
-    assert skip_if_superseded(first, now)
-    assert not skip_if_superseded(third, now)
+    assert skip_if_superseded(client, client.read_flow_run(first), definition, now)
+    assert not skip_if_superseded(client, client.read_flow_run(third), definition, now)
     names = {run: json.loads(client.read_flow_run(run).model_dump_json())["state"]["name"] for run in (first, second)}
     assert set(names.values()) == {"Skipped"}
     assert client.read_flow_run(third).state_type is StateType.SCHEDULED

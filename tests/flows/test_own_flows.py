@@ -1,5 +1,6 @@
 """The public tasks, and the example of docs/optional/your-prefect.md exactly as it is printed."""
 
+import logging
 import os
 import re
 import site
@@ -8,23 +9,41 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import UTC, datetime
 
+import cloudpickle
 import pytest
 from prefect import flow
 from prefect.client.orchestration import get_client
 from prefect.task_runners import ThreadPoolTaskRunner
 
-from tasks.public import load_file, move_range, run_checkpoint
+import tasks.logs
+import tasks.public
+import tiering.tasks
+from tests.flows.workers import ENDS
 from tests.support.setups.flow_runs import PROJECT, refuse_unit, states
 from tests.support.setups.table_dataset import NOW, days_ago
 from tests.support.wait import run_program, wait_until
 from tiering import errors
 from tiering.model import Transition
+from tiering.tasks import load_file, move_range, run_checkpoint
 
 PAGE = (PROJECT / "docs/optional/your-prefect.md").read_text(encoding="utf-8")
 EXAMPLE, _, PREFER_OURS = re.findall("```python\n(.*?)```", PAGE, re.DOTALL)
 (BARS_CSV,) = re.findall("```csv\n(.*?)```", PAGE, re.DOTALL)
 ((COMMAND, PRINTED),) = re.findall(r"```console\n\$ python (.*?)\n(.*?)```", PAGE, re.DOTALL)
 BARS = "market_bars"
+LIKE_A_WHEEL = {"PYTHONPATH": os.pathsep.join([*site.getsitepackages(), str(PROJECT)])}
+"""For `python -S`: our packages come last, and the import hook of an editable installation is absent."""
+OWN_MODULES = {"tasks.py": "tasks", "tasks/__init__.py": "tasks", "tasks/own.py": "tasks.own"}
+USE_BOTH = """
+import sys
+assert own.OWNER == "user"
+for name in ours.__all__:
+    value = getattr(ours, name)
+    function = getattr(value, "fn", value)
+    assert function.__module__.startswith("tiering."), function.__module__
+assert "tasks.lifecycle" not in sys.modules
+assert ours.move_range.name == "move range"
+"""
 
 
 def ingest(directory, rows):
@@ -56,22 +75,82 @@ def test_example_fails_for_a_file_that_is_quarantined(world, tmp_path):
 
 
 @pytest.mark.slow
-def test_example_runs_as_a_script_beside_a_package_named_tasks(world, prefect_environment, tmp_path):
+def test_example_with_the_earlier_import_runs_beside_a_package_named_tasks(world, prefect_environment, tmp_path):
+    example = EXAMPLE.replace("from tiering.tasks import", "from tasks.public import")
     (tmp_path / "tasks").mkdir()
     for name in ("__init__.py", "mine.py"):
         (tmp_path / "tasks" / name).touch()
     (tmp_path / "bars.csv").write_text(BARS_CSV)
-    # The import path of an installed wheel: ours last, and without the import hook of an editable installation.
-    path = os.pathsep.join([*site.getsitepackages(), str(PROJECT)])
-    variables = os.environ | prefect_environment | {"PYTHONPATH": path}
+    variables = os.environ | prefect_environment | LIKE_A_WHEEL
     command = [sys.executable, "-S", *COMMAND.split()]
 
-    (tmp_path / "ingest.py").write_text(EXAMPLE)
+    (tmp_path / "ingest.py").write_text(example)
     assert "No module named 'tasks.public'" in run_program(command, tmp_path, variables).stderr
 
-    (tmp_path / "ingest.py").write_text(f"{PREFER_OURS}import tasks.mine\n{EXAMPLE}")
+    (tmp_path / "ingest.py").write_text(f"{PREFER_OURS}import tasks.mine\n{example}")
     done = run_program(command, tmp_path, variables)
     assert (done.returncode, done.stdout) == (0, PRINTED), done.stderr
+
+
+def test_both_imports_offer_the_same_tasks():
+    assert tiering.tasks.__all__ == tasks.public.__all__
+    assert tiering.tasks.Verdict is tasks.public.Verdict
+    for name in ("load_file", "move_range", "run_checkpoint"):
+        new_task = getattr(tiering.tasks, name)
+        old_task = getattr(tasks.public, name)
+        assert (new_task.name, new_task.fn.__code__) == (old_task.name, old_task.fn.__code__)
+
+
+def test_logging_is_prepared_once_although_the_module_has_two_names():
+    tasks.logs.prepare_logging()
+    factory = logging.getLogRecordFactory()
+    tiering.tasks.logs.prepare_logging()
+    tasks.logs.prepare_logging()
+    assert logging.getLogRecordFactory() is factory
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [1, -1], ids=["ours first", "theirs first"])
+@pytest.mark.parametrize("file", OWN_MODULES)
+def test_tasks_are_imported_beside_the_users_own(tmp_path, file, order):
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text("OWNER = 'user'")
+    imports = ["import tiering.tasks as ours", f"import {OWN_MODULES[file]} as own"][::order]
+    program = "\n".join([*imports, USE_BOTH])
+    done = run_program([sys.executable, "-S", "-c", program], tmp_path, os.environ | LIKE_A_WHEEL)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+def test_a_task_is_unpickled_beside_the_users_own_as_on_a_dask_worker(tmp_path):
+    (tmp_path / "tasks.py").write_text("raise RuntimeError('the module of the user')")
+    (tmp_path / "task.pickle").write_bytes(cloudpickle.dumps(move_range))
+    program = "import pickle; print(pickle.load(open('task.pickle', 'rb')).name)"
+    done = run_program([sys.executable, "-S", "-c", program], tmp_path, os.environ | LIKE_A_WHEEL)
+    assert done.stdout == "move range\n", done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_forked", [True, False], ids=["forked", "plain"])
+def test_example_runs_as_a_deployment_beside_the_users_own_tasks(world, processes, fork_server, tmp_path, is_forked):
+    (tmp_path / "flows").mkdir()
+    (tmp_path / "flows" / "__init__.py").write_text("NAME = 'bars.csv'")
+    (tmp_path / "flows" / "ingest.py").write_text(f"from tasks import OWNER\nfrom flows import NAME\n{EXAMPLE}")
+    (tmp_path / "tasks.py").write_text("OWNER = 'user'")
+    (tmp_path / "bars.csv").write_text(BARS_CSV)
+    deployment = processes.client.create_deployment(
+        processes.client.create_flow_from_name("ingest"),
+        "own",
+        entrypoint="flows/ingest.py:ingest",
+        work_pool_name="local",
+        tags=["tiering"],
+        pull_steps=[{"prefect.deployments.steps.set_working_directory": {"directory": str(tmp_path)}}],
+    )
+    processes.variables["TIERING_FORK_SERVER"] = str(is_forked)
+    with processes.worker():
+        run = processes.client.create_flow_run_from_deployment(deployment, parameters={"path": "bars.csv"})
+        processes.wait(run.id, *ENDS)
+    assert processes.client.read_flow_run(run.id).state.message == PRINTED.strip(), processes.log
 
 
 @flow(task_runner=ThreadPoolTaskRunner(max_workers=1))

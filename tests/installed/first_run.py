@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,9 @@ from tests.handbook.shop import open_shop
 
 PROJECT = Path(__file__).parents[2]
 PAGE = PROJECT / "docs/reference/installed.md"
+PYTHON = shlex.quote(sys.executable)
+UV_INSTALL = f"{PYTHON} -m uv pip install -q --python env/bin/python"
+"""From its cache, uv installs in seconds what takes pip minutes."""
 
 
 def steps() -> list[str]:
@@ -33,14 +37,23 @@ def steps() -> list[str]:
     return [re.sub(r"\s{3,}#.*", "", line) for line in block.splitlines()]
 
 
+@contextmanager
+def open_directory() -> Iterator[Path]:
+    """Create a temporary directory for a stack. PostgreSQL's user cannot enter pytest's own."""
+    directory = Path(tempfile.mkdtemp(prefix="tiering user's "))
+    try:
+        yield directory
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
 @pytest.fixture(scope="module")
 def place() -> Iterator[Path]:
-    """A directory with only a user's package. PostgreSQL's user cannot enter pytest's temporary directory."""
-    directory = Path(tempfile.mkdtemp(prefix="tiering user's "))
-    (directory / "flows").mkdir()
-    (directory / "flows" / "__init__.py").write_text("raise RuntimeError('the package flows of the user')")
-    yield directory
-    shutil.rmtree(directory, ignore_errors=True)
+    """A directory with only a user's package."""
+    with open_directory() as directory:
+        (directory / "flows").mkdir()
+        (directory / "flows" / "__init__.py").write_text("raise RuntimeError('the package flows of the user')")
+        yield directory
 
 
 def run(command: str, place: Path) -> str:
@@ -57,20 +70,22 @@ def run(command: str, place: Path) -> str:
 
 def install(command: str, place: Path) -> Path:
     """Create the page's environment in a directory, and run a `pip install` command."""
-    run(steps()[0].replace("python3", shlex.quote(sys.executable), 1), place)
-    # From its cache, uv installs in seconds what takes pip minutes.
-    uv = f"{shlex.quote(sys.executable)} -m uv pip install -q --python env/bin/python"
-    run(command.replace("pip install", uv), place)
+    run(steps()[0].replace("python3", PYTHON, 1), place)
+    run(command.replace("pip install", UV_INSTALL), place)
     return place / "env"
 
 
-@pytest.fixture(scope="module")
-def from_wheel(place: Path) -> Path:
+def build_wheel(place: Path) -> Path:
     subprocess.run(
         [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", place, PROJECT], check=True, cwd=place
     )
     (wheel,) = place.glob("tiering-*.whl")
-    return install(re.sub(r"file:///\S+\.whl", wheel.as_uri(), steps()[1]), place)
+    return wheel
+
+
+@pytest.fixture(scope="module")
+def from_wheel(place: Path) -> Path:
+    return install(re.sub(r"file:///\S+\.whl", build_wheel(place).as_uri(), steps()[1]), place)
 
 
 @pytest.fixture
