@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import fnmatch
+import logging
 import re
 import shlex
 from collections.abc import Sequence
@@ -532,11 +533,13 @@ class DeployPlan:
 def _infer_version() -> str | None:
     """Return the project's Git commit as the deployments' version, or None if it is unavailable.
 
-    This uses a private Prefect module. The version is only a label, so it is no error if that module is missing.
+    This uses a private Prefect module. The version is only a label, so it is no error if that module has changed.
     """
     try:
         from prefect._internal.versioning import get_inferred_version_info
-    except ImportError:
+
+        info = asyncio.run(get_inferred_version_info())
+        return info.version if info else None
+    except (ImportError, AttributeError, TypeError) as exc:
+        logging.getLogger(__name__).warning("the deployments get no Git commit as their version: %s", exc)
         return None
-    info = asyncio.run(get_inferred_version_info())
-    return info.version if info else None
