@@ -2,13 +2,13 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix lowest engines client installed compose image clean moved
+.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix oldest newest lowest engines client installed compose image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
 PY := $(VENV)/bin/python
 # The stack and the demo need only these extras. The other targets add the test tools and the benchmarks' peers.
-EXTRAS := embedded,demo
+EXTRAS := embedded,demo,httpfs
 TEST_EXTRAS := $(EXTRAS),test,bench
 TEST_STAMP := $(VENV)/.installed-tests
 # The Python for the environment; if empty, the first supported one that is found.
@@ -180,7 +180,25 @@ matrix: $(TEST_STAMP) ## test against every server version installed here; write
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m tests.matrix
 
-lowest: $(TEST_STAMP) ## test moves, backups, the client and the CLI with the oldest allowed dependencies
+# Installs the project into build/TARGET with these arguments of `uv pip install`, and runs the tests and the demo there.
+define TEST_VERSIONS
+export NUMBA_CACHE_DIR="$$PWD/build/$@/numba"
+$(PY) -m uv venv --quiet --clear --python $(PY) build/$@
+$(PY) -m uv pip install --quiet --python build/$@ -e '.[embedded,demo,test]' $(1)
+$(PY) -m uv pip freeze --quiet --python build/$@ | grep -E '^(prefect|duckdb|duckdb-extension-httpfs)=='
+build/$@/bin/python -m tiering.kernels
+pwd -P > build/$@/.installed && touch build/$@/.installed-tests
+$(MAKE) --no-print-directory VENV=build/$@ test $(if $(T),,demo)
+endef
+
+oldest: $(STAMP) ## run `make test` and the demo with the oldest allowed Prefect and DuckDB (T=path: only those tests)
+	@$(call TEST_VERSIONS,-c <(grep -vE '^(prefect|duckdb)==' constraints.txt) $$(sed -nE 's/^ +"(prefect|duckdb)>=([0-9.]+).*/\1==\2/p' pyproject.toml))
+
+# The wheels of DuckDB's extensions are left out, because each of them requires an older DuckDB.
+newest: $(STAMP) ## run `make test` and the demo with the newest allowed version of every dependency (T=path)
+	@$(call TEST_VERSIONS,--upgrade --excludes <(grep -oE '^duckdb-extension-[a-z-]+' constraints.txt))
+
+lowest: oldest newest $(TEST_STAMP) ## run `make oldest` and `make newest`; then test moves, backups, the client and the CLI with every dependency at its oldest
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" NUMBA_CACHE_DIR="$$PWD/build/lowest/numba"
 	$(PY) -m uv venv --quiet --clear --python $(PY) build/lowest
 	$(PY) -m uv pip install --quiet --python build/lowest --resolution lowest-direct -e '.[embedded]' 'pytest>=9' 'hypothesis>=6.140'
@@ -188,73 +206,10 @@ lowest: $(TEST_STAMP) ## test moves, backups, the client and the CLI with the ol
 	build/lowest/bin/tiering load --help >/dev/null
 	build/lowest/bin/python -m tests.matrix --only "PostgreSQL 18" "Redis 8"
 
-# Programs that only some tests need. Only these are linked onto PATH, not the rest of their packages.
 ENGINES := build/engines
-$(ENGINES)/etcd:
-	@command -v micromamba >/dev/null || { echo "make: this needs micromamba, which installs conda-forge's packages" >&2; exit 1; }
-	micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/packages" --channel conda-forge etcd valkey-server=9
-	ln -sf packages/bin/{etcd,valkey-server} $(ENGINES)
-
-# Installed without its dependencies, which are the node components.
-$(ENGINES)/kube-apiserver: | $(ENGINES)/etcd
-	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/kubernetes" --channel conda-forge --no-deps kubernetes-server=1.34
-	ln -sf kubernetes/bin/kube-apiserver $(ENGINES)
-
-$(ENGINES)/minio: | $(ENGINES)/etcd
-	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/s3" --channel conda-forge minio-server=2025.01.20 garage=2.2
-	ln -sf s3/bin/{garage,minio} $(ENGINES)
-
-# Taken from PATH or extracted from Debian's package. Installing that package would start a server.
-$(ENGINES)/promtool:
-	@mkdir -p $(ENGINES)/lists/partial && cd $(ENGINES)
-	if command -v promtool >/dev/null; then ln -sf "$$(command -v promtool)" .; exit; fi
-	apt=(apt-get -qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
-	"$${apt[@]}" update
-	"$${apt[@]}" download promtool 2>/dev/null || "$${apt[@]}" download prometheus
-	dpkg --extract prom*.deb debian && ln -sf debian/usr/bin/promtool .
-
-# Likewise, with the libraries that it needs.
-$(ENGINES)/pgbouncer:
-	@mkdir -p $(ENGINES)/lists/partial && cd $(ENGINES)
-	if command -v pgbouncer >/dev/null; then ln -sf "$$(command -v pgbouncer)" .; exit; fi
-	apt=(-qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
-	apt-get "$${apt[@]}" update
-	apt-get "$${apt[@]}" download pgbouncer $$(apt-cache "$${apt[@]}" depends pgbouncer | grep -oE 'lib(c-?ares|event)\S*')
-	for package in pgbouncer*.deb lib*.deb; do dpkg --extract "$$package" debian; done
-	printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' "$$PWD"/debian/usr/{lib/*-linux-gnu,sbin/pgbouncer} > pgbouncer
-	chmod +x pgbouncer
-
-$(ENGINES)/postgres-%: | $(ENGINES)/etcd
-	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/postgresql-$*" --channel conda-forge postgresql=$*
-	ln -sf postgresql-$*/bin/postgres $@
-
-# With the feature compatibility version 4.4, it writes the oplog of TradingAgents-CN's server.
-$(ENGINES)/mongod-5.0: | $(ENGINES)/etcd
-	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/mongodb" --channel conda-forge mongodb=5.0
-	ln -sf mongodb/bin/mongod $@
-
-# Debian's pgBackRest with Debian's PostgreSQL, which it supports. They are extracted with the libraries that are missing here.
-$(ENGINES)/pgbackrest:
-	@mkdir -p $(ENGINES)/{lists/partial,backrest} && cd $(ENGINES)
-	apt=(-qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
-	apt-get "$${apt[@]}" update
-	server=$$(apt-cache "$${apt[@]}" depends postgresql | grep -oE 'postgresql-[0-9]+$$')
-	missing=$$(apt-get "$${apt[@]}" --simulate --no-install-recommends install pgbackrest "$$server" | awk '/^Inst lib/ && !/llvm|z3|perl/ && $$3 !~ /^\[/ {print $$2}')
-	cd backrest && apt-get "$${apt[@]}" download pgbackrest "$$server" "$${server/-/-client-}" libpq5 $$missing
-	for package in *.deb; do dpkg --extract "$$package" .; done
-	rm -rf ./*.deb usr/lib/postgresql/*/lib/{bitcode,llvmjit*} usr/share/{doc,locale}
-	ln -sf backrest/usr/bin/pgbackrest ..
-
-# The extension and its program, for that PostgreSQL.
-$(ENGINES)/backrest/repack: | $(ENGINES)/pgbackrest
-	@cd $(ENGINES)
-	apt=(-qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
-	apt-get "$${apt[@]}" download "postgresql-$$(ls backrest/usr/lib/postgresql)-repack"
-	dpkg --extract postgresql-*-repack_*.deb backrest && touch backrest/repack
-
-engines: $(ENGINES)/backrest/repack $(ENGINES)/pgbouncer $(addprefix $(ENGINES)/postgres-,14 15 16 17) $(ENGINES)/mongod-5.0
-engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool $(ENGINES)/minio ## run the tests that need PostgreSQL 14 to 17, Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
-	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
+engines: $(TEST_STAMP) ## run the tests that need PostgreSQL 14 to 17, Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
+	@bash infra/fetch_engines.sh $(ENGINES)
+	export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
 	$(PY) -m pytest -q -n 2 --strict-skips=engines tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
@@ -271,7 +226,7 @@ client: $(STAMP) ## build the wheel of tiering-client in build/
 
 installed: $(TEST_STAMP) ## install both wheels and a Git URL, and follow the manual with them (FULL=1: the client's extras)
 	@$(VENV)/bin/tiering servers install >/dev/null
-	$(PY) -m pytest -q -s $(SKIPS) $(if $(FULL),,-m 'not slow') tests/installed/first_run.py tests/installed/light_client.py
+	$(PY) -m pytest -q -s $(SKIPS) $(if $(FULL),,-m 'not slow') tests/installed/{first_run,own_project,upgrade,light_client}.py
 
 ON_ENGINE = $(PY) -m tests.compose $(if $(PULL),--pull) $(if $(KEEP),--keep) $(PY) -m pytest -q -s -x --tb=short -k "$$T"
 

@@ -67,6 +67,18 @@ def test_ci_knows_every_shard():
     assert f"shard_count={len(SHARDS)}\n" in (ROOT / ".ci/run").read_text()
 
 
+def test_ci_reaches_every_shard_with_or_without_a_run_number(tmp_path):
+    """Runs the lines of `.ci/run` that choose the shard."""
+    choice = (ROOT / ".ci/run").read_text().partition("\nmake ")[0].replace('cd "$(dirname "$0")/.."', "")
+    commit = "git -c user.name=test -c user.email=test@example.com commit --quiet --allow-empty --message next"
+    date = "2026-01-01T00:00:00Z"  # so that the hashes are the same in every run
+    environment = os.environ | {"GIT_AUTHOR_DATE": date, "GIT_COMMITTER_DATE": date, "GITHUB_RUN_NUMBER": ""}
+    for count, next_run in ((len(SHARDS), "GITHUB_RUN_NUMBER=$number"), (100, commit)):
+        script = f"git init --quiet; for number in $(seq {count}); do {next_run}\n{choice}\necho $shard; done"
+        done = run_program(["bash", "-c", script], tmp_path, environment)
+        assert set(map(int, done.stdout.split())) == set(SHARDS), done.stderr
+
+
 def test_the_recorded_cost_of_make_test_is_within_its_budget():
     costs = read_costs(ROOT / TOTALS)
     files = read_quick_files(ROOT)

@@ -19,7 +19,8 @@ import pytest
 from tests.support.durations import TOTALS, file_of, read_costs
 
 SHARDS = range(1, 9)
-SHARD_FILE = ".ci/shard"
+RECENT_COMMITS = 50
+"""Without CHANGED_SINCE, the changed code is that of this many commits."""
 QUICK_FILE = "tests/quick.txt"
 UNRECORDED_SECONDS = 40.0
 """The cost of a file that has no record yet: about the mean of those that have one."""
@@ -90,9 +91,8 @@ def choose_for_changes(costs: Mapping[str, float], changed_paths: Collection[str
 
 
 def list_changed_paths(root: Path) -> set[str]:
-    """List what differs from CHANGED_SINCE, or else from the previous submission, which advanced the shard."""
-    submissions = _git(root, "log", "-2", "--format=%H", "--", SHARD_FILE)
-    for base in (os.environ.get("CHANGED_SINCE"), *submissions[1:], "HEAD~20"):
+    """List what differs from CHANGED_SINCE, or else what the recent commits have changed."""
+    for base in (os.environ.get("CHANGED_SINCE"), f"HEAD~{RECENT_COMMITS}"):
         if base and _git(root, "rev-parse", "--verify", "--quiet", f"{base}^{{commit}}"):
             return set(_git(root, "diff", "--name-only", base, "--"))
     return set(_git(root, "ls-files"))
