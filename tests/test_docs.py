@@ -33,8 +33,8 @@ def test_command_reference_is_up_to_date():
     assert reference.PAGE.read_text(encoding="utf-8") == reference.render(), "run `make docs`"
 
 
-def test_each_answer_in_contributing_names_one_package_and_a_file_in_it():
-    text = (ROOT / "CONTRIBUTING.md").read_text()
+def test_each_answer_in_the_table_of_topics_names_one_package_and_a_file_in_it():
+    text = (ROOT / "docs/internals/code.md").read_text()
     rows = [line for line in text[text.index("## Where do I change") :].splitlines() if line.startswith("| ")][1:]
     answers = [re.fullmatch(r"\| [^|]+ \| `(\w+|tiering/\w+)` \| `([^`]+)` \|", row) for row in rows]
     assert answers

@@ -49,7 +49,7 @@ def test_the_policy_of_each_release_since_0_3_is_shipped(release):
 def test_a_release_has_a_copy_of_its_policy():
     """Without the copy, the upgrade would change the policy of installations from before 0.4."""
     headings = [line for line in Path(PROJECT, "CHANGELOG.md").read_text().splitlines() if line.startswith("## ")]
-    assert headings[0].endswith("unreleased") or is_released_policy(CURRENT), "see CONTRIBUTING.md on releases"
+    assert headings[0].endswith("unreleased") or is_released_policy(CURRENT), "see extending.md on releases"
 
 
 def test_the_client_package_has_every_shipped_policy():

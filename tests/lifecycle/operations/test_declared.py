@@ -135,7 +135,7 @@ def test_every_command_and_flow_begins_an_operation_or_says_why_not():
     declared = set().union(*map(split_names, BEGUN_BY.values()))
     excused = set().union(*map(split_names, UNDECLARED.values()))
     assert not declared & excused
-    assert declared | excused == list_commands_and_flows(), "see 'An operation that changes rows' in CONTRIBUTING.md"
+    assert declared | excused == list_commands_and_flows(), "see 'An operation that changes rows' in extending.md"
 
 
 def test_every_operation_is_begun_somewhere_and_has_a_case():
