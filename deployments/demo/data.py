@@ -88,7 +88,7 @@ def take_inventory(stores: Stores) -> RowInventory:
     """Count and hash every row of every dataset, through one SELECT over all tiers."""
     groups: dict[tuple[str, str], tuple[int, int]] = {}
     for dataset in select_datasets(stores.policies):
-        if dataset.form is Form.FILES:
+        if not dataset.has_rows:
             continue
         names = ["_id", "_raw", "_exact"]
         if dataset.form is Form.TABLE:
@@ -199,10 +199,7 @@ def require_clean_fsck(stores: Stores, now: datetime) -> str:
         problems = "; ".join(f"{f.code} {f.subject}: {f.text}" for f in report.findings if not f.is_note)
         raise DemoFailed(f"fsck: {problems}")
     cold_count = sum(
-        r.tier is Tier.COLD
-        for d in select_datasets(stores.policies)
-        if d.form is not Form.FILES
-        for r in stores.ledger.units(d.name)
+        r.tier is Tier.COLD for d in select_datasets(stores.policies) if d.has_rows for r in stores.ledger.units(d.name)
     )
     if report.objects != cold_count:
         raise DemoFailed(f"{plural(report.objects, 'lake object')} for {plural(cold_count, 'cold unit')}")

@@ -19,6 +19,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
+from tests.support.overwrite import put_new_version
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
@@ -142,7 +143,7 @@ def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Ca
     objects = world.stores.objects
     deleted, spoiled = data_keys(world)
     objects._client.delete_object(Bucket=objects.bucket, Key=deleted)  # adds a delete marker
-    objects.put_new_version(spoiled, b"something else")
+    put_new_version(objects, spoiled, b"something else")
     before = [version.version_id for version in objects.versions()]
     with pytest.raises(errors.HeldError, match="contains 1 object with wrong contents"):
         restore(catalogue, world)

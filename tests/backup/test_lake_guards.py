@@ -9,6 +9,7 @@ import pytest
 
 from tests.backup.lake.small_lake import put_random
 from tests.lifecycle.few_datasets import open_bars
+from tests.support.overwrite import put_new_version
 from tests.support.setups.small_vault import open_catalogue
 from tests.support.setups.table_dataset import days_ago
 from tiering import errors
@@ -71,7 +72,7 @@ def catalogue(tmp_path):
 
 
 def test_a_changed_object_stays_without_approval(lake, catalogue):
-    lake.bucket.put_new_version(lake.key, b"changed")
+    put_new_version(lake.bucket, lake.key, b"changed")
 
     with pytest.raises(errors.HeldError, match="wrong contents"):
         lake.restore(catalogue)
@@ -80,7 +81,7 @@ def test_a_changed_object_stays_without_approval(lake, catalogue):
 
 
 def test_a_dry_run_overwrites_nothing(lake, catalogue):
-    lake.bucket.put_new_version(lake.key, b"changed")
+    put_new_version(lake.bucket, lake.key, b"changed")
 
     assert lake.restore(catalogue, is_approved=True, dry_run=True).from_versions == 1
 
@@ -106,7 +107,7 @@ def test_an_object_without_any_copy_fails_the_restore(lake, catalogue):
 
 
 def test_a_backup_of_a_truncated_data_file_fails(lake, catalogue):
-    lake.bucket.put_new_version(lake.key, lake.contents[:-1])
+    put_new_version(lake.bucket, lake.key, lake.contents[:-1])
     backup = lake.back_up(catalogue)
 
     with pytest.raises(errors.VerificationError, match="that the table metadata states"):
@@ -133,7 +134,7 @@ def test_a_store_with_one_used_bucket_is_written_only_with_approval(catalogue, f
         put_random(files, key, 10)
     take_inventory(catalogue, buckets, dict, datetime.now(UTC), names=names)
     files.delete(["deleted"])
-    files.put_new_version("kept", b"newer")
+    put_new_version(files, "kept", b"newer")
     login = ":".join(key.get_secret_value() for key in keys)
     request = RestoreRequest("latest", fresh_settings.s3_url.replace("//", f"//{login}@"), datetime.now(UTC))
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.lifecycle.few_datasets import ONE, TWO, on, prepared_bars
+from tests.support.overwrite import put_new_version
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -166,7 +167,7 @@ def test_a_leased_unit_and_a_damaged_object_are_refused(world):
     old = world.stores.ledger.unit("market_bars", DAY)
     lifecycle.run_move(world.stores, move_id, NOW, "test")
     merged = world.stores.ledger.unit("market_bars", DAY)
-    world.stores.objects.put_new_version(world.stores.key(old.location), b"x" * old.size_bytes)
+    put_new_version(world.stores.objects, world.stores.key(old.location), b"x" * old.size_bytes)
     assert undo(world) is None
     assert world.stores.ledger.unit("market_bars", DAY) == merged
 

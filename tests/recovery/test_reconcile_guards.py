@@ -8,6 +8,7 @@ import pytest
 
 from tests.lifecycle.few_datasets import connect_bars, prepared_bars
 from tests.lifecycle.saved_stores import SavedStores
+from tests.support.overwrite import put_new_version
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.postgres_backup import query
 from tests.support.setups.table_dataset import NOW, days_ago
@@ -179,7 +180,7 @@ def test_an_object_without_the_hash_in_its_name_is_not_taken_back(bars, cold):
     key = bars.stores.key(cold.location)
     contents = fetch_bytes(bars.stores.objects, key)
     assert files.verify_object(start_run(bars), as_unknown_object(cold))
-    bars.stores.objects.put_new_version(key, b"PAR2" + contents[4:])  # readers check only the magic at the end
+    put_new_version(bars.stores.objects, key, b"PAR2" + contents[4:])  # readers check only the magic at the end
 
     assert files.verify_object(start_run(bars), as_unknown_object(cold)) is None
 
@@ -197,7 +198,7 @@ def test_field_ids_that_a_unit_uses_are_not_replaced(bars, cold):
 
 def test_a_restored_lake_with_a_damaged_object_fails_its_probe(bars, cold):
     key = bars.stores.key(cold.location)
-    bars.stores.objects.put_new_version(key, bytes(cold.size_bytes))
+    put_new_version(bars.stores.objects, key, bytes(cold.size_bytes))
 
     with pytest.raises(errors.FingerprintMismatch, match="market_bars"):
         probes._probe_lake(as_platform(bars))

@@ -15,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
+from tests.support.overwrite import put_new_version
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.wait import wait_until
 from tiering.regions.buckets import BucketPair, unmirrored_reason
@@ -203,7 +204,7 @@ def test_object_locks_are_copied_and_overwritten_versions_are_kept(pair: BucketP
     assert target.locked_until("chart") is None
 
     def is_newer() -> bool:  # S3 timestamps have whole seconds
-        source.put_new_version("chart", b"new")
+        put_new_version(source, "chart", b"new")
         mirror.catch_up()
         return len(list(target.versions_of("chart"))) > 1
 

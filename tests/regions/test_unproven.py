@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 
+from tests.support.overwrite import put_new_version
 from tests.support.setups.table_dataset import NOW, days_ago, open_world
 from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Transition
@@ -39,7 +40,7 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
 
         stores = replace(world.stores, open_mirrors=lambda: {"us-west-2": mirrored})
         (cold,) = stores.ledger.units("market_bars")
-        mirrored.put_new_version(stores.key(cold.location), b"x" * cold.size_bytes)
+        put_new_version(mirrored, stores.key(cold.location), b"x" * cold.size_bytes)
         kept = {one.location: one.reason for one in run_sweep(stores, later, "test")}
         assert all("another size or hash in us-west-2" in kept[location] for location in superseded)
         mirrored.delete([stores.key(cold.location)])

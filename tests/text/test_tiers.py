@@ -17,6 +17,7 @@ from tests.ingest.files.parsing import HEADER
 from tests.stores.objects.buckets import made, on_seaweed, write
 from tests.stores.objects.contract_objects import fetched
 from tests.support.difficult import TEXTS, covers
+from tests.support.overwrite import put_new_version
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering.ingest.files.api import load_file
 from tiering.ingest.files.plan.names import SPACES
@@ -80,7 +81,7 @@ def test_an_object_keeps_its_name_and_its_tags(settings: Settings) -> None:
         for name in names:
             data = name.encode()
             store.put_new(f"new/{name}", BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
-            store.put_new_version(f"new/{name}", data)
+            put_new_version(store, f"new/{name}", data)
             write(store, f"tagged/{name}", data, Tagging=urlencode({"tag": tag}))
             store.change_class(f"tagged/{name}", "STANDARD_IA", store.stat(f"tagged/{name}").etag)
             assert fetched(store, f"new/{name}") == fetched(store, f"tagged/{name}") == data

@@ -184,7 +184,7 @@ class DatasetDirectory:
         Raises NotFound for an unknown name, and PermanentError for a dataset of files.
         """
         dataset = self.dataset(name)
-        if dataset.form is Form.FILES:
+        if not dataset.has_rows:
             raise errors.PermanentError(
                 "read", name, "this is a dataset of files, not of rows", "Use `list_files` and `get_file`."
             )
@@ -226,7 +226,7 @@ class DatasetDirectory:
 
         Return None for a MongoDB collection. Raises PermanentError for a dataset of files.
         """
-        if dataset.form is Form.FILES:
+        if not dataset.has_rows:
             raise errors.PermanentError(
                 "write", dataset.name, "this is a dataset of files, not of rows", "Use `put_file`."
             )
@@ -267,7 +267,7 @@ class DatasetDirectory:
         In the hot tier an upsert keeps the omitted columns. Elsewhere the new row replaces the old one entirely. Age
         counts too, because a unit is sealed long before the ledger records its move.
         """
-        if dataset.form is not Form.TABLE or not dataset.is_tiered:
+        if not dataset.is_tiered_table:
             return
         names = (self._shapes.get(dataset.name) or await self.shape(dataset, seconds)).names
         if min(map(len, rows)) >= len(names):

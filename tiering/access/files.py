@@ -21,7 +21,7 @@ from tiering.access.plan.stored_files import StoredFile, file_key
 from tiering.lifecycle import list_objects_by_unit
 from tiering.lifecycle.lake import require_restored
 from tiering.lifecycle.plan import nearest_class, tier_of
-from tiering.model import Dataset, Form, Tier
+from tiering.model import Dataset, Tier
 from tiering.process.files import replace_file
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.opening import Stores
@@ -93,7 +93,7 @@ def get_file(
 
 
 def _require_files_dataset(stores: Stores, name: str) -> Dataset:
-    datasets = {dataset.name: dataset for dataset in stores.policies.datasets if dataset.form is Form.FILES}
+    datasets = {dataset.name: dataset for dataset in stores.policies.datasets if not dataset.has_rows}
     if name not in datasets:
         hint = (
             f"Use one of {', '.join(datasets)}."

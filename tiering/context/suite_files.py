@@ -78,7 +78,7 @@ def lint_suite_files(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report unreadable suites, and shipped ones that need undeclared fields. `trial.lint_suites` does the rest."""
     for dataset in policy.policies.datasets:
         key = f"datasets.{dataset.name}.suite"
-        if dataset.form is Form.FILES and dataset.suite != "default":
+        if not dataset.has_rows and dataset.suite != "default":
             yield LintFinding(
                 LintSeverity.WARNING,
                 key,
@@ -86,7 +86,7 @@ def lint_suite_files(policy: PolicyFile) -> Iterator[LintFinding]:
                 "data quality checks do not apply to a dataset of files",
                 "Remove the key.",
             )
-        if dataset.form is Form.FILES or (not dataset.is_tiered and not dataset.suite_file):
+        if not dataset.has_rows or (not dataset.is_tiered and not dataset.suite_file):
             continue
         try:
             suite = load_suite(dataset)

@@ -27,7 +27,6 @@ from tiering.lifecycle import (
     UnitSelection,
     begin_operation,
     invalidate_cache,
-    kind_of,
     read_holds,
 )
 from tiering.lifecycle import api as lifecycle
@@ -85,7 +84,7 @@ class SelectedRows:
 
 def require_deletable(dataset: Dataset) -> None:
     """Raise BadArgument unless a dataset is a table or collection that moves between tiers."""
-    if not kind_of(dataset).has_rows:
+    if not dataset.has_rows:
         raise errors.BadArgument(
             "delete from",
             dataset.name,

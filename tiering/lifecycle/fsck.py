@@ -98,7 +98,7 @@ def run_fsck(
     Raises:
         TieringError: the ledger cannot be read, so there is nothing to compare with.
     """
-    datasets = [d for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES]
+    datasets = [d for d in stores.policies.datasets if d.is_tiered and d.has_rows]
     divergences = () if stores.is_reconciling else marks.find_divergences(stores)
     all_findings = [FsckFinding(FindingCode.DIVERGED, divergence.store, divergence.text) for divergence in divergences]
     units = 0
@@ -140,7 +140,7 @@ def run_fsck(
 
 def _list_omissions(stores: Stores, *, deep: bool) -> Iterator[str]:
     yield "hot rows, and the values of warm rows" if deep else "the contents of tables and objects (use --deep)"
-    if names := [dataset.name for dataset in stores.policies.datasets if dataset.form is Form.FILES]:
+    if names := [dataset.name for dataset in stores.policies.datasets if not dataset.has_rows]:
         yield f"the files of {', '.join(names)}"
 
 

@@ -23,9 +23,10 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.retries import retry_conflicts
+from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.undo_effects import UndoEffects
-from tiering.model import Dataset, State, Transition, Unit
+from tiering.model import Column, Dataset, State, Transition, Unit
 from tiering.model.buckets import is_object_url
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.kinds import select_by_kind
@@ -42,21 +43,19 @@ class DatasetKind:
     """The operations that differ between tables, documents and files. The defaults are those for files.
 
     Attributes:
-        has_rows: whether it has rows or documents, which move from a database to the lake.
         guarded_steps: the steps that need the high-water marks of `changed_stores` to agree with the ledger.
     """
 
-    has_rows = False
     guarded_steps: tuple[MoveStep, ...] = (MoveStep.COMMIT,)
 
     @property
     def undo(self) -> UndoEffects:
-        """The object that undoes and cancels moves of this kind. Available only if `has_rows`."""
+        """The object that undoes and cancels moves of this kind. Available only for tables and collections."""
         raise NotImplementedError
 
     @property
     def read_copies(self) -> ReadCopies:
-        """The object that creates and drops temporary database copies of cold units. Available only if `has_rows`."""
+        """The object that caches cold rows in a database for faster reads. Available only for tables and collections."""
         raise NotImplementedError
 
     def load_transitions(self) -> Mapping[Transition, TransitionEffects]:
@@ -70,6 +69,10 @@ class DatasetKind:
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
         return frozenset({LAKE})
+
+    def record_stored_columns(self, stores: Stores, dataset: Dataset, actor: str) -> tuple[Column, ...]:
+        """Return the columns of the dataset's Parquet files. For a table, first record any columns that were added."""
+        return document_columns(dataset)
 
     def require_suite(self, context: MoveContext) -> None:
         """Raise PolicyError if the data quality suite cannot run. The unit is neither sealed nor quarantined."""
@@ -112,8 +115,6 @@ class DatasetKind:
 
 
 class _TableKind(DatasetKind):
-    has_rows = True
-
     @property
     def undo(self) -> UndoEffects:
         from tiering.lifecycle.table_effects import UNDO
@@ -142,6 +143,9 @@ class _TableKind(DatasetKind):
         if context.record.transition is Transition.EXPIRE and (context.dataset.parent or context.dataset.children):
             return marks.stores_of(context.stores, context.dataset) | {LAKE}  # a relative's unit may be cold
         return _with_lake(context.record, marks.stores_of(context.stores, context.dataset))
+
+    def record_stored_columns(self, stores: Stores, dataset: Dataset, actor: str) -> tuple[Column, ...]:
+        return record_layout(stores, dataset, actor).stored
 
     def require_suite(self, context: MoveContext) -> None:
         from tiering.lifecycle.checkpoints.trial import require_runnable_suite
@@ -208,7 +212,6 @@ class _TableKind(DatasetKind):
 
 
 class _DocumentKind(DatasetKind):
-    has_rows = True
     # Documents are written to the warm collection before the commit. After a restore, a repeated move could overwrite
     # documents there that the ledger does not know.
     guarded_steps = tuple(MoveStep)

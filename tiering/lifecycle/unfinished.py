@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.stores.ledger.unfinished import read_open_work
 from tiering.stores.opening import Stores
@@ -15,7 +15,7 @@ _FAMILY_KINDS = (WorkKind.DELETE, WorkKind.UNTIER)
 
 def list_stopped_work(stores: Stores, datasets: Iterable[Dataset]) -> list[UnfinishedWork]:
     """List the unfinished operations on these datasets that no process is working on."""
-    with_rows = [dataset for dataset in datasets if dataset.is_tiered and dataset.form is not Form.FILES]
+    with_rows = [dataset for dataset in datasets if dataset.is_tiered and dataset.has_rows]
     stopped = _read_stopped_work(stores, with_rows) if with_rows else []
     if not stopped:
         return []

@@ -322,6 +322,16 @@ class Dataset:
         """Whether the dataset consists of table rows, documents or files."""
         return _FORM_BY_HOT_STORE[self.hot]
 
+    @property
+    def has_rows(self) -> bool:
+        """Whether the dataset is a table or a collection, as opposed to a set of files in a bucket."""
+        return self.form is not Form.FILES
+
+    @property
+    def is_tiered_table(self) -> bool:
+        """Whether the dataset is a PostgreSQL table whose rows are moved through the tiers as they age."""
+        return self.is_tiered and self.form is Form.TABLE
+
 
 @dataclass(frozen=True, slots=True)
 class Prices:

@@ -44,7 +44,7 @@ class Definition:
     @classmethod
     def of(cls, dataset: Dataset) -> Definition:
         """Build a dataset's definition from its policy, leaving the table and column identities empty."""
-        if dataset.form is Form.FILES:
+        if not dataset.has_rows:
             return cls(dataset.hot)
         time_column = PinnedColumn(dataset.time_path or dataset.root.time_column)
         if dataset.form is Form.DOCUMENTS:

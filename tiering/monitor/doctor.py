@@ -115,7 +115,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
     with open_stores(settings, policies, migrates=False) as stores:
         yield from (buckets := list(_check_buckets(settings, stores, stack_dir)))
         yield from (ledger := _run_check("ledger", partial(_check_ledger_version, settings.warm_pg_url)))
-        datasets = [dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is Form.TABLE]
+        datasets = [dataset for dataset in policies.datasets if dataset.is_tiered_table]
         yield from (hot_tables := _run_check("hot tables", partial(_check_hot_tables, stores, datasets)))
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             for dataset in datasets:
@@ -301,11 +301,7 @@ def _check_definitions(stores: Stores) -> Iterator[DoctorRemark]:
     for name, text in find_orphaned_datasets(stores):
         yield DoctorRemark(name, "definition", DoctorVerdict.PROBLEM, text, FSCK_REMEDIES[FindingCode.UNKNOWN_DATASET])
     for dataset in stores.policies.datasets:
-        if (
-            dataset.is_tiered
-            and dataset.form is Form.TABLE
-            and (refusal := find_refusal(stores, dataset, checks_names=True))
-        ):
+        if dataset.is_tiered_table and (refusal := find_refusal(stores, dataset, checks_names=True)):
             yield DoctorRemark(dataset.name, "definition", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing_extensions import override
 
-from tiering.model import Dataset, Form, Policies
+from tiering.model import Dataset, Policies
 from tiering.model.backup import StoreName
 from tiering.model.kinds import select_by_kind
 from tiering.policy.usage import MONGODB
@@ -61,4 +61,4 @@ def rules_of(dataset: Dataset) -> DatasetRules:
 
 def row_datasets(policies: Policies) -> list[Dataset]:
     """List the datasets whose rows or documents move from a database to the warm tier and the lake."""
-    return [dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is not Form.FILES]
+    return [dataset for dataset in policies.datasets if dataset.is_tiered and dataset.has_rows]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from tiering.model import Dataset, Form, Policies
+from tiering.model import Dataset, Policies
 from tiering.policy.coverage import find_mismatches
 from tiering.policy.deployments import check_schedules, derive_deployments
 from tiering.policy.kinds import row_datasets
@@ -99,7 +99,7 @@ def _lint_unused_classes(policy: PolicyFile) -> Iterator[LintFinding]:
 
 def _lint_file_subjects(policy: PolicyFile) -> Iterator[LintFinding]:
     for dataset in policy.policies.datasets:
-        if dataset.subject and dataset.form is Form.FILES:
+        if dataset.subject and not dataset.has_rows:
             text = (
                 "an erasure does not reach files, so every erasure certificate lists these files and is marked "
                 "incomplete"

@@ -14,7 +14,7 @@ def read_tenant_retention(value: object, dataset: Dataset, at: PolicyKey) -> Ten
     """Parse `tenant_retention` for a dataset whose other settings are already validated. Raises PolicyError."""
     body = at.read_mapping(value, ("column", "keep", "lookup"), _GUIDE)
     cause = "this key applies only to a table or collection that moves and expires"
-    if dataset.form is Form.FILES or not dataset.is_tiered:
+    if not dataset.has_rows or not dataset.is_tiered:
         raise at.error(cause, "Remove the key from the policy file.")
     if dataset.policy.retention is None:
         raise at.error(cause, "Replace `retention: never` with the longest retention of any tenant, such as 100y.")

@@ -240,7 +240,7 @@ def _resolve_request(stores: Stores, request: RepairRequest) -> RepairRequest:
     dataset = stores.policies.dataset(request.name)
     if dataset is None or request.is_collection:
         return request
-    if dataset.form is Form.FILES:
+    if not dataset.has_rows:
         raise errors.BadArgument(
             "repair",
             dataset.name,

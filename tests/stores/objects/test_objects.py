@@ -28,6 +28,7 @@ from pydantic import SecretStr
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.growth import calls
+from tests.support.overwrite import put_new_version
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
 from tiering import errors
 from tiering.settings import Settings
@@ -389,7 +390,7 @@ def test_many_keys_of_a_folder_are_deleted_after_one_listing(settings: Settings)
     keys = [f"{folder}{number:03}" for number in range(100)]
     neighbour = f"{keys[50]}-kept"
     for key in [*keys, keys[0], neighbour]:
-        objects.put_new_version(key, b"x")
+        put_new_version(objects, key, b"x")
     assert calls(lambda: objects.delete(keys), "_make_api_call") == 3, "versioning, listing, deletion"
     assert [version.key for version in objects.versions(folder)] == [neighbour]
     objects.delete([neighbour])

@@ -63,11 +63,6 @@ def test_a_delete_removes_every_version_and_no_other_key(bucket, key, etag, miss
     assert [version.key for version in bucket.versions(key)] == [f"{key}x"]
 
 
-def test_an_object_is_not_written_over_without_versioning(module_settings, bucket, key):
-    with pytest.raises(errors.PermanentError, match="not versioned"):
-        bucket.with_name(module_settings.backup_bucket).put_new_version(key, b"new")
-
-
 @pytest.mark.parametrize("storage_class", ["STANDARD", COLDER])
 def test_an_overwritten_object_is_not_moved(bucket, key, etag, storage_class):
     write(bucket, key, b"new", StorageClass=storage_class)

@@ -98,7 +98,7 @@ class ReconciliationCheck:
         elif pinned is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):
             with suppress(errors.AccessDenied):  # the evidence is in tables that a client need not be able to read
                 await self._compare_definitions(dataset)
-        if dataset.is_tiered and dataset.form is Form.TABLE and self._hot is self._ledger:
+        if dataset.is_tiered_table and self._hot is self._ledger:
             with suppress(errors.AccessDenied):  # in one database, a client need not be able to read the marks
                 require_lake_known(dataset.name, (await self._read_ledger([], seconds))[0])
         defined.add(dataset.name)

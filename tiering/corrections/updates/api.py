@@ -46,7 +46,7 @@ from tiering.lifecycle.schema import (
     record_layout,
     require_not_replaced,
 )
-from tiering.model import Dataset, Form, State, Unit
+from tiering.model import Dataset, State, Unit
 from tiering.model.migration import OpenUpdate
 from tiering.model.text import plural
 from tiering.model.time_settings import SqlSettings, TimeSettings
@@ -176,7 +176,7 @@ def _choose_settings(
 def _require_valid_change(
     stores: Stores, dataset: Dataset, statement: UpdateStatement, times: TimeSettings
 ) -> RowChange:
-    if dataset.form is not Form.TABLE or not dataset.is_tiered:
+    if not dataset.is_tiered_table:
         hint = (
             "To change a MongoDB document, write the whole document again. To change a table whose rows are not "
             "moved, use an SQL UPDATE."

@@ -44,9 +44,7 @@ def field_columns(dataset: Dataset) -> tuple[Column, ...]:
 
 def lint_suites(policy: PolicyFile) -> Iterator[LintFinding]:
     """Yield the errors in the user's suites that can be found without knowing a table's columns."""
-    for dataset in (
-        dataset for dataset in policy.policies.datasets if dataset.suite_file and dataset.form is not Form.FILES
-    ):
+    for dataset in (dataset for dataset in policy.policies.datasets if dataset.suite_file and dataset.has_rows):
         with suppress(errors.PolicyError):  # `lint_suite_files` reports an unreadable file
             suite = load_suite(dataset)
             if dataset.form is Form.DOCUMENTS:

@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.documents.collections import sum_fingerprints
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake.contents import as_raw_batch, fingerprint_file
 from tiering.lifecycle.lake.key_ranges import record_missing_ranges
 from tiering.lifecycle.lake.lake_file import ensure_table, open_lake_file, write_lake_file
@@ -33,14 +34,14 @@ from tiering.lifecycle.plan.compact import (
     compacted_key,
     plan_groups,
 )
-from tiering.lifecycle.schema.columns import read_layout, record_layout
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.default_rows import default_row, with_defaults
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.policy.traits import dataset_traits
 from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.types import columns_in_file
-from tiering.stores.bson.columns import RAW_COLUMN, document_columns
+from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.lake.commit import change_files, lock_publisher
 from tiering.stores.lake.file import LakeFile
@@ -92,7 +93,7 @@ def compact_dataset(
         NotReconciled: the stores diverge after a restore or failover.
     """
     with begin_operation(stores, Operation.COMPACT, actor, [dataset], dry_run=dry_run):
-        if dataset.form is Form.FILES or not stores.lake.exists(dataset.name):
+        if not dataset.has_rows or not stores.lake.exists(dataset.name):
             return []
         if not dry_run:
             record_missing_ranges(stores, dataset)
@@ -100,8 +101,7 @@ def compact_dataset(
         groups = find_groups(stores, dataset, target_bytes, small_bytes)
         if dry_run or not groups:
             return [_describe_group(dataset, group) for group in groups]
-        is_table = dataset.form is Form.TABLE
-        columns = record_layout(stores, dataset, actor).stored if is_table else document_columns(dataset)
+        columns = kind_of(dataset).record_stored_columns(stores, dataset, actor)
         by_location = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
         return [_compact_group(stores, dataset, group, by_location, columns, actor) for group in groups]
 

@@ -46,7 +46,7 @@ from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout, record_layout
 from tiering.lifecycle.schema.table_layout import read_table_layout
 from tiering.lifecycle.schema.value_changes import TableEvidence, describe_changes, record_changes
-from tiering.model import Column, Dataset, Form, Kind, LakeColumn, State, Tier
+from tiering.model import Column, Dataset, Kind, LakeColumn, State, Tier
 from tiering.model.hints import LIFT_HOLD_HINT, RUN_AGAIN_HINT
 from tiering.model.migration import ChangeKind, Conversion, MigrationState
 from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
@@ -83,7 +83,7 @@ class ConvertRequest:
 
 def require_convertible(stores: Stores, dataset: Dataset) -> None:
     """Raise unless the dataset is a tiered table whose definition is unchanged since its rows were moved."""
-    if dataset.form is not Form.TABLE or not dataset.is_tiered:
+    if not dataset.is_tiered_table:
         raise errors.BadArgument(
             "convert",
             dataset.name,

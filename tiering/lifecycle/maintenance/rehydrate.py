@@ -61,7 +61,7 @@ def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: 
     Raises:
         PermanentError: the range is empty, or this is a files dataset.
     """
-    if not kind_of(dataset).has_rows:
+    if not dataset.has_rows:
         hint = (
             "Read the files directly from their bucket. To make archived files readable, run `tiering objects "
             f"restore --dataset {dataset.name}`."
@@ -174,7 +174,7 @@ def expire_read_copies(stores: Stores, now: datetime, actor: str, *, dry_run: bo
                     dropped_copies.append(copy)
             except errors.TransientError as exc:
                 problem = problem or exc
-        if kind_of(dataset).has_rows:
+        if dataset.has_rows:
             kind_of(dataset).read_copies.sweep_leftovers(stores, dataset, dry_run=dry_run)
     if problem:
         raise problem

@@ -11,7 +11,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.plan.moves import RESUMABLE_STATES
-from tiering.model import Dataset, Form, Move, Plan, Residence, Tier, Transition, Unit
+from tiering.model import Dataset, Move, Plan, Residence, Tier, Transition, Unit
 from tiering.model.text import format_time
 from tiering.policy.spans import due_time
 
@@ -29,7 +29,7 @@ def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetim
     """
     span = dataset.policy.warm_to_cold
     hint = "Write these rows with mode='real_time' or 'analytical'."
-    if dataset.form is not Form.TABLE or not dataset.is_tiered or span is None:
+    if not dataset.is_tiered_table or span is None:
         raise errors.PermanentError(
             "write",
             dataset.name,

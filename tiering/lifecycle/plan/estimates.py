@@ -270,7 +270,7 @@ class MoveEstimator:
         return self.lake_bytes.get(move.unit) or int(residence.size_bytes * statistics.shrink)
 
     def _request_cost(self, dataset: Dataset, residence: Residence, move: Move) -> float:
-        objects = residence.row_count if dataset.form is Form.FILES else 1
+        objects = residence.row_count if not dataset.has_rows else 1
         puts, gets = {
             Transition.WARM_TO_COLD: (1 + PUBLISHED_OBJECTS, 1 + PUBLISHED_OBJECTS),
             Transition.ARCHIVE: (objects, objects),
@@ -284,7 +284,7 @@ def billed_place(dataset: Dataset, residence: Residence) -> str:
     """Return the tier or storage class that a unit is billed in, or an empty string if it has expired."""
     if residence.tier is Tier.EXPIRED:
         return ""
-    if residence.tier is Tier.COLD or dataset.form is Form.FILES:
+    if residence.tier is Tier.COLD or not dataset.has_rows:
         return str(residence.storage_class)
     return str(residence.tier)
 

@@ -16,7 +16,6 @@ from tiering.lifecycle.plan.placement import NO_PINS, SHIFTABLE_TRANSITIONS, Act
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
 from tiering.model import (
     Dataset,
-    Form,
     Move,
     Pin,
     Plan,
@@ -153,7 +152,7 @@ def plan_rounds(dataset: Dataset, transitions: Sequence[Transition]) -> list[tup
 
     If the policy has no warm stage, a unit leaves the hot tier only in the run that also moves it to the lake.
     """
-    if not dataset.policy.skips_warm or dataset.form is Form.FILES:
+    if not dataset.policy.skips_warm or not dataset.has_rows:
         return [tuple(transitions)]
     if Transition.WARM_TO_COLD in transitions:
         return [LEAVING_HOT, tuple(transitions)]
@@ -170,7 +169,7 @@ def passes_warm_tier(dataset: Dataset, unit: Unit, now: datetime) -> bool:
 
 def _effective_policy(dataset: Dataset, residence: Residence, pins: ActivePins) -> Policy:
     """Return the ages in force for a unit. Pins do not affect cold units or files."""
-    is_shifted = residence.tier in (Tier.HOT, Tier.WARM) and dataset.form is not Form.FILES
+    is_shifted = residence.tier in (Tier.HOT, Tier.WARM) and dataset.has_rows
     return shift_policy(dataset.policy, pins, residence.unit) if is_shifted else dataset.policy
 
 
@@ -281,7 +280,7 @@ def _backup_wait_reason(case: _UnitCase, step: Transition) -> Reason | None:
 
 def store_to_back_up(dataset: Dataset, tier: Tier) -> StoreName:
     """Return the store whose backups contain the dataset's units in this tier. The lake's backup includes files."""
-    is_object = tier is Tier.COLD or dataset.form is Form.FILES
+    is_object = tier is Tier.COLD or not dataset.has_rows
     return StoreName.LAKE if is_object else StoreName(dataset.hot)
 
 
@@ -319,7 +318,7 @@ def _next_transition(case: _UnitCase) -> Transition | None:
     residence = case.home
     policy = case.policy
     may_expire = case.is_due(policy.retention) and not residence.hold
-    if case.dataset.form is Form.FILES:
+    if not case.dataset.has_rows:
         if residence.tier is Tier.EXPIRED:
             return None
         if may_expire:
@@ -464,7 +463,7 @@ def has_passed(dataset: Dataset, residence: Residence, step: Transition, target:
         )
     if step is Transition.EXPIRE:
         return residence.tier is Tier.EXPIRED
-    if dataset.form is Form.FILES:
+    if not dataset.has_rows:
         return False
     if step is Transition.HOT_TO_WARM:
         return residence.tier is not Tier.HOT
@@ -475,7 +474,7 @@ def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:
     """List the transitions still ahead of a unit, with their ages. A unit under legal hold does not expire."""
     ages = _transition_ages(case)
     residence = case.home
-    if case.dataset.form is Form.FILES or residence.tier is Tier.COLD:
+    if not case.dataset.has_rows or residence.tier is Tier.COLD:
         steps = [Transition.ARCHIVE, Transition.EXPIRE]
     elif residence.tier is Tier.HOT:
         steps = [Transition.WARM_TO_COLD if case.policy.skips_warm else Transition.HOT_TO_WARM]
@@ -555,7 +554,7 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
     clock = _PlanClock(plan.now, plan.reference)
     for move in plan.moves:
         residence = by_begin[move.unit.begin]
-        is_hot = residence.tier is Tier.HOT and dataset.form is not Form.FILES
+        is_hot = residence.tier is Tier.HOT and dataset.has_rows
         if move.transition is Transition.EXPIRE and (residence.hold or is_hot):
             raise _invalid_plan_error(
                 str(move.unit), "the plan would expire this time range although it is held or hot"

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering.lifecycle.plan.expiry import arrived_overdue
-from tiering.model import Dataset, Form, Residence, Tier, Unit
+from tiering.model import Dataset, Residence, Tier, Unit
 from tiering.model.table_time import on_clock
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import subtract_span, unit_bounds
@@ -57,7 +57,7 @@ def units_past_retention(
     times = [*arriving_rows, newest_row_at] if newest_row_at else [*arriving_rows]
     if not dataset.is_tiered or dataset.policy.retention is None or not times:
         return []
-    if dataset.policy.hot_age is None and dataset.form is not Form.FILES:  # rows expire only outside the hot tier
+    if dataset.policy.hot_age is None and dataset.has_rows:  # rows expire only outside the hot tier
         return []
     # As in the planner, ages count from the newest row if that is older than the clock.
     cutoff = subtract_span(min(on_clock(dataset, now), max(times)), dataset.policy.retention)
@@ -97,6 +97,6 @@ def count_past_retention(
 
 def count_overdue_arrivals(dataset: Dataset, left_hot: Sequence[tuple[Unit, datetime | None]]) -> int:
     """Count the units with rows that were past their retention at the time when they left the hot tier."""
-    if dataset.form is Form.FILES:  # an object's age counts from its arrival
+    if not dataset.has_rows:  # an object's age counts from its arrival
         return 0
     return sum(arrived_overdue(dataset.policy, unit, left_at) for unit, left_at in left_hot if left_at)

@@ -91,11 +91,7 @@ def create_hot_tables(stores: Stores) -> None:
 
 def locked_datasets(policies: Policies) -> list[str]:
     """List the datasets that need Object Lock on the lake's bucket."""
-    return [
-        dataset.name
-        for dataset in policies.datasets
-        if dataset.lock and dataset.is_tiered and dataset.form is not Form.FILES
-    ]
+    return [dataset.name for dataset in policies.datasets if dataset.lock and dataset.is_tiered and dataset.has_rows]
 
 
 def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:

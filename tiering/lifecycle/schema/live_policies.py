@@ -16,7 +16,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import ColdRows, Column, Dataset, Form
+from tiering.model import ColdRows, Column, Dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import history_views, partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
@@ -107,7 +107,7 @@ def find_refused_policies(
     stores: Stores, connection: Connection, dataset: Dataset, security: RowSecurity
 ) -> dict[RowSecurityPolicy, str]:
     """Return the policies that the views cannot apply, each with the cause."""
-    tables = [d.hot_table for d in stores.policies.datasets if d.form is Form.TABLE and d.is_tiered]
+    tables = [d.hot_table for d in stores.policies.datasets if d.is_tiered_table]
     causes = {}
     for policy in security.policies:
         if read := find_tiered_read(connection, policy.parse_tree, tables):

@@ -22,7 +22,7 @@ from tiering.lifecycle.space.reclaim import vacuum_tables
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.run import SweepResult, SweepRun
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.stores.ledger.trash import close_moves, server_time
 from tiering.stores.ledger.validations import prune_results
 from tiering.stores.opening import Stores
@@ -70,7 +70,7 @@ def _sweep_stores(stores: Stores, now: datetime, actor: str, *, dry_run: bool) -
         if dataset.is_tiered:
             try_job(partial(_sweep_dataset, run, dataset, try_job))
         # A table can have empty partitions before its first move.
-        if dataset.is_tiered and dataset.form is Form.TABLE:
+        if dataset.is_tiered_table:
             try_job(partial(leftovers.sweep_empty_partitions, stores, dataset, now, dry_run))
     try_job(partial(leftovers.sweep_stage_tables, stores, dry_run))
     try_job(partial(leftovers.sweep_read_logs, stores, now, dry_run))
@@ -108,7 +108,7 @@ def _sweep_dataset(run: SweepRun, dataset: Dataset, try_job: Callable[[Job], Non
         try_job(job)
     # If the ledger knows nothing of the dataset, every object under its prefix would be taken for a leftover.
     is_known = bool(due_items) or run.stores.ledger.has_moves(dataset.name)
-    if is_known and dataset.form is not Form.FILES:
+    if is_known and dataset.has_rows:
         try_job(partial(sweep_lake, run, dataset, [item for item in due_items if item.store == "lake"]))
     return kept_results
 

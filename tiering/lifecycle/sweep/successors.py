@@ -28,7 +28,7 @@ from tiering.stores.ports import Bucket
 def check_successors(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     """Map the start of each unit whose current copy is missing or damaged to the problem. Skip expired units."""
     kind = kind_of(dataset)
-    if not kind.has_rows:  # only expired files are trashed
+    if not dataset.has_rows:  # only expired files are trashed
         return {}
     warm = [record for record in records if record.tier is Tier.WARM]
     reasons = kind.find_missing_warm_copies(run.stores, dataset, warm) if warm else {}

@@ -100,7 +100,7 @@ def return_unit(
         return None
     read_layout = cache(partial(record_layout, stores, actor=actor))
     kind = kind_of(dataset)
-    effects = kind.undo if kind.has_rows else None
+    effects = kind.undo if dataset.has_rows else None
     if effects:
         effects.prepare(dataset, read_layout)
 

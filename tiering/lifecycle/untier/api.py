@@ -203,7 +203,7 @@ def _effects_of(dataset: Dataset) -> UntierEffects:
 
 
 def _validate_request(dataset: Dataset, begin: datetime | None, end: datetime | None) -> None:
-    if dataset.form is Form.FILES:
+    if not dataset.has_rows:
         hint = (
             "If the files are unreadable because they are in deep archive, run `tiering objects restore --dataset "
             f"{dataset.name}`."

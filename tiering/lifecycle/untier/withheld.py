@@ -18,7 +18,7 @@ from tiering.lifecycle.stores.waiting_rows import WaitingRows, reject_bad_sql
 from tiering.lifecycle.untier import api as untier
 from tiering.lifecycle.untier import tables as untier_tables
 from tiering.lifecycle.untier.obstacles import find_untier_obstacles
-from tiering.model import Dataset, Form, Unit
+from tiering.model import Dataset, Unit
 from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.policy.obstacles import reject_blocking
@@ -117,7 +117,7 @@ def _check_settings(stores: Stores, dataset: Dataset, where: str, assignments: s
 
 def _list_withheld_tables(stores: Stores, dataset: Dataset) -> dict[Unit, str]:
     """Map units to the topmost parent's sealed tables that hold only withheld rows and have no open move."""
-    if dataset.form is not Form.TABLE or not dataset.is_tiered:
+    if not dataset.is_tiered_table:
         hint = "Specify a PostgreSQL dataset whose rows Tiering moves."
         raise errors.BadArgument("list withheld rows of", dataset.name, "this dataset is not a tiered table", hint)
     root = dataset.root

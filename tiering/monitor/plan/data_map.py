@@ -51,7 +51,7 @@ class LifecycleStage(IntEnum):
     def tier(self, dataset: Dataset) -> Tier:
         """Return the tier that this stage belongs to."""
         if LifecycleStage.STANDARD <= self < LifecycleStage.EXPIRED:
-            return tier_of(StorageClass(self.name)) if dataset.form is Form.FILES else Tier.COLD
+            return tier_of(StorageClass(self.name)) if not dataset.has_rows else Tier.COLD
         return Tier.WARM if self is LifecycleStage.COMPRESSED else Tier[self.name]
 
 

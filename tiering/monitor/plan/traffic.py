@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
 
 from tiering.lifecycle.plan import GIB
-from tiering.model import Dataset, Form, Prices, StorageClass
+from tiering.model import Dataset, Prices, StorageClass
 from tiering.model.backup import MONTH, BackupKind, BackupStrategy, SourceSizes, StoreName, StoreStrategy
 from tiering.model.text import format_bytes
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
@@ -91,7 +91,7 @@ def price_scrubs(
 
     Scrubs skip file datasets and archive storage classes.
     """
-    names = [dataset.name for dataset in datasets if dataset.form is not Form.FILES]
+    names = [dataset.name for dataset in datasets if dataset.has_rows]
     infrequent_bytes = sum(stored.get((name, StorageClass.STANDARD_IA), 0) for name in names)
     readable_bytes = infrequent_bytes + sum(stored.get((name, StorageClass.STANDARD), 0) for name in names)
     size_bytes = estimator.scrubs(readable_bytes)

@@ -32,7 +32,7 @@ from tiering.lifecycle.documents import (
 )
 from tiering.lifecycle.lake import is_deep_archived, require_readable
 from tiering.lifecycle.plan import HOT_MONGO, WARM_MONGO, has_deleted_rows
-from tiering.model import Column, Dataset, Tier, TimeFormat, Unit
+from tiering.model import Dataset, Tier, TimeFormat, Unit
 from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
@@ -42,7 +42,6 @@ from tiering.recovery.reconcile import missing, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.bson.batches import RawBatch, document_keys
-from tiering.stores.bson.columns import document_columns
 from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
@@ -124,10 +123,6 @@ class DocumentReconcileRun(ReconcileRun):
         # Trash that is a range of the warm collection is in no trash collection, and must not be recorded as gone.
         warm_trash = {text for text, location in _ever_trashed(self) if location.is_warm_range(self.dataset.name)}
         self.correct_trash("documents", (existing | _keep_delete_trash(self)).__contains__, warm_trash)
-
-    def stored_columns(self) -> tuple[Column, ...]:
-        """Return the declared fields and the raw document."""
-        return document_columns(self.dataset)
 
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
         """Do nothing: the policy declares a collection's columns."""

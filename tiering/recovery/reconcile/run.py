@@ -77,9 +77,9 @@ class ReconcileRun(ABC):
                 row["row_count"] for row in unreported_audit_rows(connection, name, RETURNED_ROWS_ACTION)
             )
 
-    @abstractmethod
     def stored_columns(self) -> tuple[Column, ...]:
-        """Return the columns of the dataset's lake files."""
+        """Return the columns of the dataset's Parquet files, including those that were dropped from a table."""
+        return kind_of(self.dataset).record_stored_columns(self.stores, self.dataset, self.actor)
 
     @abstractmethod
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:

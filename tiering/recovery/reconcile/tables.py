@@ -21,7 +21,6 @@ from tiering.lifecycle.schema import (
     is_dropped,
     read_layout,
     read_table_layout,
-    record_layout,
     table_layout_of,
 )
 from tiering.lifecycle.tables import copy_rows, find_lost_units
@@ -129,10 +128,6 @@ class TableReconcileRun(ReconcileRun):
             has_unseen_rows = bool(unsettled) or not self.stores.is_one_database
             layout = read_table_layout(self.stores, self.dataset)
             layout.reconcile_late_guard(self.stores, has_unseen_rows=has_unseen_rows)
-
-    def stored_columns(self) -> tuple[Column, ...]:
-        """Record and return the columns, including those dropped from the hot table."""
-        return record_layout(self.stores, self.dataset, self.actor).stored
 
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
         """Record the file's columns that the ledger does not know as dropped columns, to reserve their field IDs."""

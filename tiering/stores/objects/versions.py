@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import os
 from collections.abc import Iterable, Iterator
@@ -13,7 +12,7 @@ from typing import Any
 from botocore.exceptions import ClientError
 from typing_extensions import override
 
-from tiering.errors import AccessDenied, NotFound, ObjectLocked, PermanentError, Unsupported
+from tiering.errors import AccessDenied, NotFound, ObjectLocked, Unsupported
 from tiering.model.buckets import IF_NONE_MATCH, REFERENCE
 from tiering.model.text import format_time
 from tiering.stores.objects.client import S3Bucket, is_listed, stat_from_head
@@ -99,22 +98,6 @@ class VersionedBucket(S3Bucket, ObjectStore):
         """Yield the versions of one object, newest first."""
         # The key sorts before all other keys that start with it.
         return itertools.takewhile(lambda version: version.key == key, self.versions(key))
-
-    def put_new_version(self, key: str, data: bytes) -> None:
-        """Write a new version over a damaged object, which is kept as an older version.
-
-        Raises:
-            PermanentError: the bucket is unversioned, so data would be lost. Nothing was written.
-        """
-        if not self.is_versioned():
-            hint = "Restore into an empty bucket, or enable versioning."
-            raise PermanentError(
-                "put over",
-                self.location(key),
-                "the bucket is not versioned, so the existing object would be lost",
-                hint,
-            )
-        self._put(key, data, hashlib.sha256(data).hexdigest())
 
     @override
     def locked_until(self, key: str, version_id: str = "") -> datetime | None:
