@@ -193,15 +193,13 @@ class Catalogue:
 
     def for_one_check(self) -> Catalogue:
         """Return a copy of the catalogue for use during a single backup check; see `Vault.for_one_check`."""
-        catalogue = replace(self, vault=self.vault.for_one_check())
-        catalogue._read.update(self._read)
-        if self._has_warned.is_set():
-            catalogue._has_warned.set()
-        return catalogue
+        return self._share_records_with(replace(self, vault=self.vault.for_one_check()))
 
     def for_reports(self) -> Catalogue:
         """Return a copy of the catalogue that reports every backup as FAILED unless it counts as recoverable."""
-        catalogue = replace(self, assumes_bad=True)
+        return self._share_records_with(replace(self, assumes_bad=True))
+
+    def _share_records_with(self, catalogue: Catalogue) -> Catalogue:
         catalogue._read.update(self._read)
         if self._has_warned.is_set():
             catalogue._has_warned.set()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import logging
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import IO, cast
 from urllib.parse import urlsplit
 
+from tiering.config.proxies import is_loopback
 from tiering.errors import AlreadyExists, BadArgument, NotFound, TieringError
 from tiering.policy.backups import parse_strategy
 from tiering.settings import RecoverySettings, Settings, configured_policies, load_recovery_settings, read_policies
@@ -102,11 +102,7 @@ def warn_about_backup_location(env: Path, stack_dir: Path, warn: Callable[[str],
 
 
 def _is_local_url(url: str) -> bool:
-    host = urlsplit(url).hostname or ""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
+    return is_loopback(urlsplit(url).hostname or "")
 
 
 def copy_backups(

@@ -51,3 +51,11 @@ def proxy_exemptions(environment: Mapping[str, str], urls: Iterable[str]) -> dic
 def exempt_own_servers(*urls: str) -> None:
     """Apply `proxy_exemptions` to this process and its later children. Call this before an HTTP client is created."""
     os.environ.update(proxy_exemptions(os.environ, [*urls, os.environ.get("PREFECT_API_URL", "")]))
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether connections to a host stay on this machine."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

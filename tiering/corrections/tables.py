@@ -123,7 +123,7 @@ class TableDeletion(DeletionEffects):
         record = rewrite(context, target, old_copy, deleted_rows)
         if record is None:
             with deleted_rows.transaction(is_paced=False) as connection:
-                _unit_rows(context, connection).drop_stage(deleted_rows.table)
+                partitions.drop(connection, deleted_rows.table)
             return None
         return record, _copy_to_trash(context, deleted_rows.table)
 
@@ -177,7 +177,7 @@ def commit_table_rewrite(
     """Commit the new copy that a delete or an update has written, and record the size of the saved old rows."""
     with context.hot_transaction(ledger) as hot:
         trash.set_size(ledger, "hot", trash_table, partitions.size_bytes(hot, trash_table))
-    _unit_rows(context, ledger).drop_stage(partitions.stage_table(context.unit, "late"))
+    partitions.drop(ledger, partitions.stage_table(context.unit, "late"))
     return replace_unit_copy(context, ledger, old_copy)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import fcntl
 import json
 import locale
 import logging
@@ -16,13 +15,13 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 from tiering.compat.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ProcessIdentity, is_running
-from tiering.process.files import replace_file
+from tiering.process.files import replace_file, try_lock
 from tiering.process.waiting import wait_while
 
 log = logging.getLogger(__name__)
@@ -70,9 +69,9 @@ class StackState:
         """
         path = self.directory / name
         with path.open("w") as file:
-            if wait_while(lambda: not _try_lock(file), LOCK_QUIET_SECONDS, LOCK_POLL_SECONDS):
+            if wait_while(lambda: not try_lock(file), LOCK_QUIET_SECONDS, LOCK_POLL_SECONDS):
                 log.warning("waiting for another command that is starting or stopping servers in %s", path.parent)
-                if wait_while(lambda: not _try_lock(file), LOCK_SECONDS_MAX - LOCK_QUIET_SECONDS, LOCK_POLL_SECONDS):
+                if wait_while(lambda: not try_lock(file), LOCK_SECONDS_MAX - LOCK_QUIET_SECONDS, LOCK_POLL_SECONDS):
                     minutes = LOCK_SECONDS_MAX / 60
                     cause = f"another command has been starting or stopping servers for {minutes:.0f} minutes"
                     raise StackError("lock", str(path), cause, "Wait for that command, or end it.")
@@ -82,7 +81,7 @@ class StackState:
         """Return whether any of the stack's lock files is held. The holder may have stopped a process on purpose."""
         for path in self.directory.glob("*lock"):
             with path.open() as file:
-                if not _try_lock(file):
+                if not try_lock(file):
                     return True
         return False
 
@@ -278,14 +277,6 @@ class StackState:
 
     def _save(self, record: dict[str, Any]) -> None:
         write_private(self._file, json.dumps(record, indent=1) + "\n")
-
-
-def _try_lock(file: TextIO) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def generate_key() -> str:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.config.proxies import is_loopback
 from tiering.lake_service import login
 from tiering.lake_service.channel import Channel
 from tiering.lake_service.engines import EnginePool
@@ -22,7 +23,7 @@ from tiering.lake_service.tls import generate_certificate, load_certificate
 from tiering.process.service import Reporter, parse_address
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.lake_server import is_loopback, read_password
+from tiering.stores.postgres.lake_server import read_password
 
 _ACCEPT_SECONDS = 0.5
 _CLOSE_SECONDS = 10.0

@@ -7,9 +7,8 @@ skipped: an overwritten object is a new one, in the unit of its new date. Only t
 
 from __future__ import annotations
 
-import itertools
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -21,6 +20,7 @@ from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.moves import store_to_back_up
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, nearest_class, next_class, tier_of
 from tiering.model import Dataset, Residence, State, StorageClass, Tier, Transition, Unit
+from tiering.model.batching import batched
 from tiering.model.text import plural
 from tiering.policy.spans import unit_bounds
 from tiering.stores.ledger import catalogue as backup_rows
@@ -205,7 +205,7 @@ class FileTransition(TransitionEffects):
         if 2 * sum(record.size for record in pending_objects) < billed_min * len(pending_objects):
             text = "%s: AWS bills each of these small files as %d KB in %s; consider removing that class from `storage`"
             log.warning(text, context.unit, billed_min >> 10, target_class)
-        for chunk in _split_into_chunks(pending_objects):
+        for chunk in batched(pending_objects, CHUNK_SIZE):
             changed_objects = _map_parallel(chunk, lambda record: _change_class(context, record, target_class))
             _update_records(context, chunk, changed_objects)
         return context.advance_and_commit(State.COPIED, target=context.stores.files.location(context.dataset.prefix))
@@ -220,7 +220,7 @@ class FileTransition(TransitionEffects):
             return context.advance_and_commit(State.VERIFIED)
         target_class = context.record.class_change.storage_class
         kept_objects: list[ObjectRecord] = []
-        for chunk in _split_into_chunks(_list_sealed_objects(context)):
+        for chunk in batched(_list_sealed_objects(context), CHUNK_SIZE):
             checked_objects = _map_parallel(chunk, lambda record: _finish_class_change(context, record))
             _update_records(context, chunk, checked_objects)
             kept_objects += [record for record in checked_objects if record]
@@ -346,12 +346,6 @@ def _update_records(context: MoveContext, before: Iterable[ObjectRecord], after:
             context.stores.ledger.require_lease(connection, context.record)
             put_objects(connection, changed_objects)
             forget_objects(connection, context.stores.files.bucket, lost_keys)
-
-
-def _split_into_chunks(records: list[ObjectRecord]) -> Iterator[list[ObjectRecord]]:
-    rest = iter(records)
-    while chunk := list(itertools.islice(rest, CHUNK_SIZE)):
-        yield chunk
 
 
 def _map_parallel(items: Iterable[T], action: Callable[[T], R]) -> list[R]:

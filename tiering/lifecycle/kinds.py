@@ -55,7 +55,7 @@ class DatasetKind:
 
     @property
     def read_copies(self) -> ReadCopies:
-        """The object that caches cold rows in a database for faster reads. Available only for tables and collections."""
+        """The object that caches cold rows in a database. Available only for tables and collections."""
         raise NotImplementedError
 
     def load_transitions(self) -> Mapping[Transition, TransitionEffects]:

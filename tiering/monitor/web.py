@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hmac
-import ipaddress
 import logging
 import sys
 from base64 import b64encode
@@ -18,6 +17,7 @@ from prometheus_client.core import GaugeMetricFamily
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.config.proxies import is_loopback
 from tiering.lifecycle.integrity import DATA_DOCS_PATH as DOCS_PATH
 from tiering.model.text import one_line
 from tiering.monitor.docs import SECURITY_POLICY, DataDocs
@@ -126,7 +126,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
     def _is_host_allowed(self) -> bool:
         """On loopback, reject other host names: they would allow DNS rebinding attacks."""
         name = self.headers.get("Host", "").rpartition(":")[0] or self.headers.get("Host", "")
-        return not _is_loopback(self._host) or _is_loopback(name)
+        return not is_loopback(self._host.strip("[]")) or is_loopback(name.strip("[]"))
 
     def _is_authenticated(self) -> bool:
         if self._login is None:
@@ -171,10 +171,3 @@ class _Exporter:
             firing.add_metric([name, label], float(alert_state.is_firing))
         yield firing
         yield GaugeMetricFamily("tiering_looked_at_seconds", "Unix time of the last poll.", value=state.now)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host == "localhost"

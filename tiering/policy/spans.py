@@ -13,6 +13,7 @@ from calendar import monthrange
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from operator import itemgetter
+from typing import TypeVar
 
 from tiering.errors import PolicyError
 from tiering.model import Span
@@ -147,9 +148,12 @@ def unit_bounds(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
     return begin, LATEST if LATEST - utc_time < length - elapsed else utc_time + (length - elapsed)
 
 
-def merge_ranges(ranges: Iterable[tuple[datetime, datetime]]) -> list[tuple[datetime, datetime]]:
+Bound = TypeVar("Bound", datetime, int)
+
+
+def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bound]]:
     """Merge ranges that touch or overlap, and return the result in order."""
-    merged_ranges: list[tuple[datetime, datetime]] = []
+    merged_ranges: list[tuple[Bound, Bound]] = []
     for begin, end in sorted(ranges):
         if merged_ranges and begin <= merged_ranges[-1][1]:
             merged_ranges[-1] = (merged_ranges[-1][0], max(end, merged_ranges[-1][1]))

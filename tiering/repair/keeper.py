@@ -8,7 +8,6 @@ copy during that time.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import signal
@@ -31,6 +30,7 @@ from tiering.backup import RestoredStore
 from tiering.context import open_current_stores
 from tiering.embedded import remove_abandoned, scratch_directory
 from tiering.model.backup import StoreName
+from tiering.process.files import try_lock
 from tiering.repair.restore import restore_stores
 from tiering.settings import Settings, load_settings
 from tiering.stores.ledger.erasures import has_erasure_since
@@ -91,21 +91,13 @@ def _claim_manifest(settings: Settings, names: Sequence[StoreName], at: datetime
     for directory in parent.glob(f"{PREFIX}*"):
         with suppress(OSError), ExitStack() as cleanup:  # of another time or user, or just removed
             manifest = cleanup.enter_context((directory / _name_manifest(settings, names, at)).open("rb"))
-            if _try_lock(manifest):
+            if try_lock(manifest):
                 status = os.fstat(manifest.fileno())
                 # Nobody else may choose the server whose rows we write to production.
                 if status.st_uid == os.geteuid() and status.st_nlink and status.st_mtime > time.time():
                     cleanup.pop_all()
                     return manifest
     return None
-
-
-def _try_lock(manifest: BinaryIO) -> bool:
-    try:
-        fcntl.flock(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def _set_deadline(manifest: BinaryIO, hours: float | None) -> None:
@@ -173,7 +165,7 @@ def _keep(names: Sequence[StoreName], at: datetime) -> None:
             _set_deadline(manifest, HANDOVER_SECONDS / 3600)
             _answer([])
             while not is_erasure_waiting():
-                if os.fstat(manifest.fileno()).st_mtime <= time.time() and _try_lock(manifest):
+                if os.fstat(manifest.fileno()).st_mtime <= time.time() and try_lock(manifest):
                     break
                 time.sleep(POLL_SECONDS)
 

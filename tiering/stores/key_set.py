@@ -5,10 +5,10 @@ from __future__ import annotations
 import sqlite3
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Set
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from tiering.model.batching import batched
 from tiering.stores.scratch_database import map_scratch_errors, open_unlinked_database
 
 MEMORY_BYTES = 8 << 20
@@ -37,7 +37,7 @@ class KeySet(Set[bytes]):
 
     def update(self, keys: Iterable[bytes]) -> None:
         """Add keys."""
-        for chunk in key_chunks(keys, _KEYS_PER_STATEMENT):
+        for chunk in batched(keys, _KEYS_PER_STATEMENT):
             self._recent.update(chunk)
             self._recent_bytes += sum(map(len, chunk)) + _ENTRY_BYTES * len(chunk)
             if self._recent_bytes > self._memory_bytes:
@@ -48,13 +48,13 @@ class KeySet(Set[bytes]):
         if self._file:
             # Most `_id`s grow with time, so a new one needs no lookup.
             candidates = sorted(key for key in keys if key <= self._stored_max)
-            for chunk in key_chunks(candidates, _KEYS_PER_STATEMENT):
+            for chunk in batched(candidates, _KEYS_PER_STATEMENT):
                 found_keys.update(self._select(f"WHERE key IN ({','.join('?' * len(chunk))})", chunk))
         return found_keys
 
     def __sub__(self, other: Set[Any]) -> KeySet:
         remaining_keys = KeySet(self._scratch, memory_bytes=self._memory_bytes)
-        for chunk in map(set, key_chunks(self, _KEYS_PER_STATEMENT)):
+        for chunk in map(set, batched(self, _KEYS_PER_STATEMENT)):
             remaining_keys.update(chunk - (other & chunk))
         return remaining_keys
 
@@ -88,16 +88,9 @@ class KeySet(Set[bytes]):
                 self._file = open_unlinked_database(self._scratch, "CREATE TABLE keys (key PRIMARY KEY) WITHOUT ROWID")
                 weakref.finalize(self, self._file.close)
             # In order, the inserts visit each page of the file once.
-            for chunk in key_chunks(sorted(self._recent), _KEYS_PER_STATEMENT):
+            for chunk in batched(sorted(self._recent), _KEYS_PER_STATEMENT):
                 statement = f"INSERT OR IGNORE INTO keys VALUES {','.join(['(?)'] * len(chunk))}"
                 self._stored_count += self._file.execute(statement, chunk).rowcount
                 self._stored_max = max(self._stored_max, chunk[-1])
         self._recent = set()
         self._recent_bytes = 0
-
-
-def key_chunks(keys: Iterable[bytes], count: int) -> Iterator[list[bytes]]:
-    """Split keys into lists of at most `count`."""
-    remaining_keys = iter(keys)
-    while chunk := list(islice(remaining_keys, count)):
-        yield chunk

@@ -23,6 +23,7 @@ from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, cold_un
 from tiering.access.stores.bson_values import sort_key
 from tiering.access.stores.mongo import AsyncMongoDatabase, Collation, pack_documents, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
+from tiering.model.batching import batched_within
 from tiering.model.conflicts import conflict_warning
 from tiering.model.document_time import instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
@@ -269,7 +270,7 @@ class DocumentReader:
             for equal, unknown in batches:
                 is_decided = len(texts) == len(conditions)
                 documents = unpack_documents(b"".join(equal)) if is_decided else []
-                for part in _batch_by_size(unknown if is_decided else equal + unknown):
+                for part in batched_within(unknown if is_decided else equal + unknown, BYTES_AT_ONCE):
                     documents += wait(match(part, {"$and": conditions}))
                 if fields:
                     documents = [_keep_fields(document, fields) for document in documents]
@@ -298,20 +299,6 @@ def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str
 
 def _batch_ids(ids: list[Any]) -> Iterator[list[Any]]:
     return (ids[first : first + IDS_AT_ONCE] for first in range(0, len(ids), IDS_AT_ONCE))
-
-
-def _batch_by_size(documents: Sequence[bytes]) -> Iterator[list[bytes]]:
-    part: list[bytes] = []
-    size = 0
-    for document in documents:
-        if part and size + len(document) > BYTES_AT_ONCE:
-            yield part
-            part = []
-            size = 0
-        part.append(document)
-        size += len(document)
-    if part:
-        yield part
 
 
 def _keep_fields(document: Document, fields: Sequence[str]) -> Document:

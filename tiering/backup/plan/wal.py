@@ -28,6 +28,7 @@ from tiering.model.backup import (
 )
 from tiering.model.text import TimeStyle, format_time
 from tiering.policy.instants import EXAMPLE, parse_instant
+from tiering.policy.spans import merge_ranges
 
 LSN_MAX = 1 << 64
 
@@ -100,7 +101,7 @@ def merge_spans(ranges: Sequence[LogRange]) -> Spans:
     by_timeline: dict[int, list[tuple[int, int]]] = {}
     for log in ranges:
         by_timeline.setdefault(log.timeline, []).append((lsn_number(log.begins), lsn_number(log.ends)))
-    return {timeline: _coalesce_spans(sorted(spans)) for timeline, spans in by_timeline.items()}
+    return {timeline: merge_ranges(spans) for timeline, spans in by_timeline.items()}
 
 
 def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> RecoveryTarget:
@@ -450,13 +451,3 @@ def _contiguous_run(group: Sequence[LogRange]) -> list[LogRange]:
         elif begins > lsn_number(run[-1].ends):
             break
     return run
-
-
-def _coalesce_spans(spans: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    merged_spans: list[tuple[int, int]] = []
-    for low, high in spans:
-        if merged_spans and low <= merged_spans[-1][1]:
-            merged_spans[-1] = (merged_spans[-1][0], max(high, merged_spans[-1][1]))
-        else:
-            merged_spans.append((low, high))
-    return merged_spans

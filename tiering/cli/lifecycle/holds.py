@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tiering import errors
+from tiering import errors, lifecycle
 from tiering.cli import output
 from tiering.cli.common import Json, actor, parse_bound, parse_unit
 from tiering.context import open_current_stores, select_families
@@ -76,7 +76,7 @@ def hold_place(subject: Subject, reason: Reason, begin: Begin = None, end: End =
         holds = [hold for hold in stores.ledger.holds() if hold.dataset in family_names and hold.begin == begin_at]
         coverages = measure_coverage(stores, holds)
         if begin and end:
-            _warn_of_dates_in_utc(stores, _find_dataset(stores, name), begin, end)
+            _warn_of_dates_in_utc(stores, lifecycle.api.require_dataset(stores, name), begin, end)
     _show_coverage("held", {"held": subject, "reason": reason, "warnings": problems}, coverages, as_json)
     if problems:
         output.note("The hold is in force. The next cleanup (`tiering sweep`) writes the missing records.")
@@ -142,7 +142,7 @@ def _parse_range(
     For a unit's name, the end is None, because it has to be read from the stores.
     """
     if "/" not in subject:
-        dataset = _find_dataset(stores, subject)
+        dataset = lifecycle.api.require_dataset(stores, subject)
         return subject, parse_bound(dataset, begin, "--from"), parse_bound(dataset, end, "--to")
     if begin is not None:
         raise typer.BadParameter(
@@ -150,15 +150,6 @@ def _parse_range(
         )
     unit = parse_unit(stores, subject)
     return unit.dataset, unit.begin, None
-
-
-def _find_dataset(stores: Stores, name: str) -> Dataset:
-    if dataset := stores.policies.dataset(name):
-        return dataset
-    names = ", ".join(dataset.name for dataset in stores.policies.datasets)
-    raise errors.BadArgument(
-        "find dataset", name, "this dataset is not in the policy file", f"Use one of these datasets: {names}."
-    )
 
 
 def _find_hold(stores: Stores, subject: str, begin: str | None) -> tuple[str, datetime | None]:

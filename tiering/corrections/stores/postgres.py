@@ -395,8 +395,3 @@ class UnitRows:
             )
             raise errors.PermanentError("undo", self.unit.name, cause, hint)
         return count
-
-    def drop_stage(self, *stages: str) -> None:
-        """Drop stage tables that the delete has made and no longer needs."""
-        for stage in stages:
-            partitions.drop(self.connection, stage)

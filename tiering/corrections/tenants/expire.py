@@ -32,13 +32,15 @@ from tiering.model.tenants import TenantExpiry, TenantIndex
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST
 from tiering.stores.ledger import searches
+from tiering.stores.ledger.adopted import put_adopted_record, read_adopted_record
 from tiering.stores.ledger.audit import audit_position
 from tiering.stores.ledger.move_details import ExpiryDetails
 from tiering.stores.ledger.records import UNUSUAL_KEEP
-from tiering.stores.ledger.tenant_indexes import put_tenant_index, read_tenant_index
 from tiering.stores.ledger.trash import server_time
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
+
+_INDEXES = "tenant indexes, version 1"
 
 
 def expire_tenants(
@@ -78,7 +80,7 @@ def _report_errors(result: TenantExpiry, subject: str) -> Iterator[None]:
 def _read_index(stores: Stores, name: str, column: str) -> TenantIndex:
     with stores.warm.transaction("read the tenants of", name, read_only=True) as connection:
         audit_id = audit_position(connection)
-        index = read_tenant_index(connection, name)
+        index = read_adopted_record(connection, _INDEXES, name, TenantIndex)
         if index is None or index.column != column:
             index = TenantIndex(column)
         elif searches.is_outdated(connection, name, index.audit_id):
@@ -176,7 +178,7 @@ class _ExpiryRun:
         self.index.reference = self.reference
         self.index.unusual_reason = unusual_reason
         with self.stores.warm.transaction("record the tenants of", self.dataset.name) as connection:
-            put_tenant_index(connection, self.dataset.name, self.index)
+            put_adopted_record(connection, _INDEXES, self.dataset.name, self.index)
 
     def _search_units(
         self, residences: list[Residence], cutoffs: plan.TenantCutoffs, last_cutoffs: plan.TenantCutoffs

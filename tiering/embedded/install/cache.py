@@ -23,6 +23,7 @@ from pathlib import Path
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.install.lock import LOCKS, PackageLock, current_platform, read_lock, solved_lock_name
+from tiering.process.files import try_lock
 from tiering.settings import ServerSettings, load_server_settings
 
 MANIFEST = "tiering-manifest.json"
@@ -118,9 +119,7 @@ def choose_cache(settings: ServerSettings) -> Path:
 def lock_directory(directory: Path, on_wait: Callable[[], None]) -> Iterator[int]:
     """Exclude other threads and processes from a directory; yield the descriptor that holds the file lock."""
     with (directory / "install.lock").open("a") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(file):
             on_wait()
             fcntl.flock(file, fcntl.LOCK_EX)
         yield file.fileno()

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import shutil
 import signal
 from collections.abc import Callable, Iterator
@@ -26,6 +25,7 @@ from tiering.embedded.binaries import find_secantus
 from tiering.embedded.mongo import USER, EmbeddedMongo
 from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process, wait_ready
 from tiering.embedded.state import StackState, write_private
+from tiering.process.files import sync_directory
 
 NEEDS_BACKUP = "needs-backup"
 SOURCE_NAME = "mongo.old"
@@ -153,8 +153,4 @@ def _stop_server(state: StackState, name: str) -> None:
 def _rename_durably(old: Path, new: Path) -> None:
     """Rename a directory durably; an empty one at the new name is replaced."""
     old.rename(new)
-    descriptor = os.open(new.parent, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    sync_directory(new.parent)

@@ -29,7 +29,7 @@ from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.lifecycle.move_context import MoveContext, copy_step_details, verify_copy
-from tiering.model import Fingerprint, State, Transition
+from tiering.model import Fingerprint, State, Tier, Transition
 from tiering.model.document_location import Side
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.stores.bson.batches import (
@@ -43,7 +43,7 @@ from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.move_details import DocumentDetails, MoveDetails
-from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.mongo.move_journal import MoveJournal
 from tiering.stores.parquet import file as parquet
 
@@ -307,6 +307,15 @@ def read_file_ids(context: MoveContext) -> KeySet:
     """Read the `_id`s of the documents in the file that the move has written."""
     record = lake_file.written_record(context)
     return collect_ids(context, read_file_batches(context.stores, context.dataset, record))
+
+
+def record_warm_unit(context: MoveContext, connection: Connection) -> None:
+    """Record that the move's time range is now stored in the warm collection."""
+    move = context.record
+    unit = UnitRecord(
+        move.unit, Tier.WARM, warm_collection_of(context).collection, False, move.row_count, move.bytes_after
+    )
+    context.stores.ledger.put_unit(connection, unit)
 
 
 def trash_superseded(context: MoveContext, connection: Connection) -> bool:

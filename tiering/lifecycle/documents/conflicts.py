@@ -17,13 +17,13 @@ from functools import cached_property
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.lake_documents import read_file_batches, search_files
 from tiering.model import Dataset, Tier, Unit
+from tiering.model.batching import batched
 from tiering.model.document_time import Filter
 from tiering.policy.spans import overlaps_any
 from tiering.stores.bson.batches import DIGEST_BYTES, RawBatch, document_keys, documents_by_key
 from tiering.stores.bson.columns import ID_COLUMN
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.bson.versions import is_conflict
-from tiering.stores.key_set import key_chunks
 from tiering.stores.ledger.conflicts import list_resolutions
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import list_superseded
@@ -146,7 +146,7 @@ class ConflictFinder:
     def find_moved(self, keys: Collection[bytes]) -> Iterator[MovedVersions]:
         """Yield the newest moved version of each key and its unit, in batches."""
         if keys and self.records:
-            for chunk in key_chunks(keys, KEYS_PER_PASS):
+            for chunk in batched(keys, KEYS_PER_PASS):
                 yield from self._find_in_one_pass(chunk)
 
     def _find_in_one_pass(self, keys: Collection[bytes]) -> Iterator[MovedVersions]:

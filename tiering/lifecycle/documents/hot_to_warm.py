@@ -15,10 +15,10 @@ from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.move_context import MoveContext
-from tiering.model import State, Tier
+from tiering.model import State
 from tiering.model.document_location import Side
 from tiering.stores.ledger.move_details import DocumentDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.trash import is_in_trash
 from tiering.stores.pipe import map_in_background, read_ahead
 
@@ -82,15 +82,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         record = context.record
         with context.commit() as connection:
             collections.trash_superseded(context, connection)
-            unit = UnitRecord(
-                context.unit,
-                Tier.WARM,
-                warm.collection,
-                is_compressed=False,
-                row_count=record.row_count,
-                size_bytes=record.bytes_after,
-            )
-            context.stores.ledger.put_unit(connection, unit)
+            collections.record_warm_unit(context, connection)
             context.audit(connection, "hot-to-warm", rows=record.row_count, location=warm.collection)
             is_separate_server = (
                 context.stores.hot_documents.url.get_secret_value() != warm.documents.url.get_secret_value()

@@ -107,15 +107,7 @@ class DocumentMerge(CheckedTransitionEffects):
                 rehydrate.DocumentReadCopies().forget(context.stores, connection, context.dataset, context.unit.begin)
                 record = lake_file.publish_object(context, connection, replaces=old_copy)
             else:
-                unit = UnitRecord(
-                    context.unit,
-                    Tier.WARM,
-                    warm.collection,
-                    is_compressed=False,
-                    row_count=record.row_count,
-                    size_bytes=record.bytes_after,
-                )
-                context.stores.ledger.put_unit(connection, unit)
+                collections.record_warm_unit(context, connection)
                 record = context.advance(connection, State.COMMITTED)
             context.audit(connection, "merge", rows=record.row_count, tier=str(old_copy.tier))
             details = DocumentDetails(has_unretired_source=True, trash_collections=sources) | MergeDetails(

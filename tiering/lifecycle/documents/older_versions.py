@@ -14,9 +14,9 @@ from tiering.lifecycle.documents.lake_documents import search_files
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Tier
+from tiering.model.batching import batched
 from tiering.stores.bson.batches import document_keys
 from tiering.stores.bson.typed import to_lake_batch
-from tiering.stores.key_set import key_chunks
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import put_superseded
 
@@ -32,7 +32,7 @@ def hide_in_other_files(context: MoveContext) -> None:
     others = [r for r in records if r.tier is Tier.COLD and r.unit.begin != context.unit.begin]
     others = [record for record in others if not readable.is_deep_archived(record)]
     hot_keys = locations.hot_collection(stores, dataset).read_ids(context.unit) if others else ()
-    for chunk in key_chunks(hot_keys, KEYS_PER_PASS):
+    for chunk in batched(hot_keys, KEYS_PER_PASS):
         for record, found_keys in search_files(stores, others, chunk):
             # A document that was written after the move's copy has not been checked.
             finder = ConflictFinder(stores, dataset, [(record.unit.begin, record.unit.end)], record.unit)

@@ -22,12 +22,13 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, Tier, Transition, Unit
+from tiering.model.batching import batched
 from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, document_keys
-from tiering.stores.key_set import KeySet, key_chunks
+from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.takeover import recount_unit
@@ -225,7 +226,7 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
             item_by_delete[move.correction.number] = item
     for item in item_by_delete.values():
         if place := trash.open_trash(context.stores, context.dataset, item):
-            for chunk in key_chunks(keys, KEYS_PER_PASS):
+            for chunk in batched(keys, KEYS_PER_PASS):
                 deleted_ids.update(place.documents.find_keys(place.collection, chunk))
     return deleted_ids
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from pydantic import SecretStr
 from redis.exceptions import ResponseError
 
 from tiering import errors
+from tiering.model.batching import batched
 from tiering.stores.activity import record_store_call
 from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.sessions import is_session_key
@@ -97,8 +97,7 @@ def measure_kept_fraction(url: SecretStr, topology: ClusterTopology) -> float:
             info = node.info("memory")
             kept = 0
             total = 0
-            keys = node.scan_iter(count=KEYS_AT_ONCE)
-            while batch := list(islice(keys, KEYS_AT_ONCE)):
+            for batch in batched(node.scan_iter(count=KEYS_AT_ONCE), KEYS_AT_ONCE):
                 weights = list(_weigh_keys(node, batch, str(info.get("maxmemory_policy", ""))))
                 total += sum(size for size, _ in weights)
                 kept += sum(size for size, is_kept in weights if is_kept)

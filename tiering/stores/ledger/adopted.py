@@ -1,16 +1,23 @@
-"""Store the state of `tiering adopt` as named JSON values in the table `tiering.adopted`.
+"""Read and write named JSON values in the table `tiering.adopted`.
 
+The table holds the state of `tiering adopt`. Caches of other features use it too, under a `platform` name of their own.
 The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from functools import cache
+from typing import Any, TypeVar
 
 from psycopg2.extensions import connection as Connection
 from psycopg2.extras import Json
+from pydantic import TypeAdapter
 
 from tiering.stores.postgres.connection import execute, fetch_value
+
+Record = TypeVar("Record")
+_adapter_of: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
 
 
 def read_adopted_value(connection: Connection, platform: str, name: str) -> Any:
@@ -24,6 +31,17 @@ def put_adopted_value(connection: Connection, platform: str, name: str, value: A
     statement = """INSERT INTO tiering.adopted (platform, name, value) VALUES (%s, %s, %s)
                    ON CONFLICT (platform, name) DO UPDATE SET value = excluded.value"""
     execute(connection, statement, (platform, name, Json(value)))
+
+
+def read_adopted_record(connection: Connection, platform: str, name: str, record_class: type[Record]) -> Record | None:
+    """Return the stored value as an instance of the dataclass `record_class`, or None if there is none."""
+    value = read_adopted_value(connection, platform, name)
+    return _adapter_of(record_class).validate_python(value) if value else None
+
+
+def put_adopted_record(connection: Connection, platform: str, name: str, record: object) -> None:
+    """Store or replace an instance of a dataclass, as JSON."""
+    put_adopted_value(connection, platform, name, _adapter_of(type(record)).dump_python(record, mode="json"))
 
 
 def delete_adopted_value(connection: Connection, platform: str, name: str) -> None:

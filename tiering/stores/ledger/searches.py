@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
-from functools import cache
 
 from psycopg2.extensions import connection as Connection
-from pydantic import TypeAdapter
 
-from tiering.stores.postgres.connection import execute, fetch, fetch_value
+from tiering.stores.ledger.adopted import put_adopted_record, read_adopted_record
+from tiering.stores.postgres.connection import fetch
 
 _PLATFORM = "table searches"
 _TAKING_ACTIONS = ["hot-to-warm", "merge", "expire"]
@@ -42,23 +41,14 @@ class SearchRecord:
     undated_count: int = 0
 
 
-@cache
-def _codec() -> TypeAdapter[SearchRecord]:
-    return TypeAdapter(SearchRecord)
-
-
 def read_search(connection: Connection, dataset: str) -> SearchRecord | None:
     """Return a dataset's last search, if it has one."""
-    statement = "SELECT value::text FROM tiering.adopted WHERE platform = %s AND name = %s"
-    text = fetch_value(connection, statement, (_PLATFORM, dataset))
-    return _codec().validate_json(text) if text else None
+    return read_adopted_record(connection, _PLATFORM, dataset, SearchRecord)
 
 
 def put_search(connection: Connection, dataset: str, record: SearchRecord) -> None:
     """Replace a dataset's last search."""
-    statement = """INSERT INTO tiering.adopted (platform, name, value) VALUES (%s, %s, %s)
-                   ON CONFLICT (platform, name) DO UPDATE SET value = excluded.value"""
-    execute(connection, statement, (_PLATFORM, dataset, _codec().dump_json(record).decode()))
+    put_adopted_record(connection, _PLATFORM, dataset, record)
 
 
 def list_taken_units(connection: Connection, dataset: str, audit_id: int) -> set[datetime]:

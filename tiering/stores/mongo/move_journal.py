@@ -14,8 +14,8 @@ from pymongo import WriteConcern
 from pymongo.client_session import ClientSession
 
 from tiering.model import Unit
+from tiering.model.batching import batched
 from tiering.stores.bson.keys import id_key
-from tiering.stores.key_set import key_chunks
 from tiering.stores.mongo.errors import map_errors
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class MoveJournal:
     def record_copied(self, collection: str, ids: Iterable[bytes]) -> None:
         """Record the documents with these `_id`s as copied. Call this before readers can see the copies."""
         with map_errors("write", COLLECTION):
-            for chunk in key_chunks(ids, _ENTRY_IDS_MAX):
+            for chunk in batched(ids, _ENTRY_IDS_MAX):
                 self._server.pace(collection, 1, _HASH_BYTES * len(chunk))
                 self._server.writable_collection(COLLECTION).insert_one(self._build_entry("copied", chunk))
 

@@ -16,6 +16,7 @@ from pymongo.errors import ConnectionFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 
 from tiering.errors import CommitConflict
+from tiering.model.batching import batched_within
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, document_ids, locate_values
 from tiering.stores.bson.keys import has_text
@@ -243,17 +244,7 @@ def id_filter(key: bytes) -> RawBSONDocument:
 
 def id_groups(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
     """Split `_id`s into groups that each fit into one query."""
-    group: list[bytes] = []
-    size = 0
-    for key in keys:
-        if group and (len(group) == _IDS_MAX or size + len(key) > _IDS_BYTES_MAX):
-            yield group
-            group = []
-            size = 0
-        group.append(key)
-        size += len(key)
-    if group:
-        yield group
+    return batched_within(keys, _IDS_BYTES_MAX, _IDS_MAX)
 
 
 def binary_collation(key: bytes) -> dict[str, str] | None:

@@ -22,6 +22,7 @@ from typing import IO, BinaryIO, Self
 from typing_extensions import override
 
 from tiering import errors
+from tiering.process.files import sync_directory
 from tiering.stores.hints import RETRY_HINT
 from tiering.stores.ports import BeforeWrite, ObjectStat, ObjectStore, ObjectVersion
 
@@ -334,14 +335,11 @@ def _create_hard_link(source: Path, target: Path) -> None:
 
 
 def _fsync_directory(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_directory(folder)
     except OSError as exc:
         if exc.errno not in (errno.EINVAL, errno.EBADF):  # SMB cannot sync a directory
             raise
-    finally:
-        os.close(descriptor)
 
 
 def _to_object_stat(key: str, stat: os.stat_result, sha256: str = "") -> ObjectStat:

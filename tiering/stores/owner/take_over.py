@@ -76,12 +76,7 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
     take_over_plan = _plan_from_survey(ownership, survey)
     if take_over_plan.reason:
         if not ownership.replace_claim(survey, take_over_plan.installation_id, actor, needs):
-            raise errors.CommitConflict(
-                OPERATION,
-                "the stores",
-                "another take-over changed the owner of the stores at the same time",
-                "Run the command again.",
-            )
+            raise _concurrent_take_over_error()
         if survey.ledger.may_record:
             with ownership.warm.transaction("record", "the take-over") as connection:
                 append_audit(
@@ -116,12 +111,7 @@ def take_over_for_rebuild(ownership: Ownership) -> None:
         )
         raise errors.NotOwner("rebuild", "refused", survey.refusal.cause, hint)
     if not ownership.replace_claim(survey, _plan_from_survey(ownership, survey).installation_id, "a rebuild"):
-        raise errors.CommitConflict(
-            OPERATION,
-            "the stores",
-            "another take-over changed the owner of the stores at the same time",
-            "Run the command again.",
-        )
+        raise _concurrent_take_over_error()
 
 
 def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
@@ -217,3 +207,8 @@ def _describe_store(store: StoreFacts, own_claim: plan.OwnerClaim | None) -> Tak
         return TakenStore(store.name, store.location, "", False)
     claim = own_claim if own_claim and own_claim.token == store.claim.token else store.claim
     return TakenStore(store.name, store.location, str(store.claim.database), str(store) in claim.locations)
+
+
+def _concurrent_take_over_error() -> errors.CommitConflict:
+    cause = "another take-over changed the owner of the stores at the same time"
+    return errors.CommitConflict(OPERATION, "the stores", cause, "Run the command again.")

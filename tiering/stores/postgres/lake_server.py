@@ -7,13 +7,13 @@ token, from a table that row-level security hides from that role, and that a vie
 
 from __future__ import annotations
 
-import ipaddress
 from dataclasses import dataclass
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
+from tiering.config.proxies import is_loopback
 from tiering.process.service import parse_address
 from tiering.settings import Settings
 from tiering.stores.advisory_locks import Lock
@@ -45,14 +45,6 @@ _CREATE_MAPPING = f"""DO $$ BEGIN
 EXCEPTION WHEN OTHERS OR query_canceled THEN
     RAISE USING ERRCODE = SQLSTATE, MESSAGE = SQLERRM;  -- without its context, which quotes the statement
 END $$"""
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether connections to a host stay on this machine."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 @dataclass(frozen=True, slots=True)

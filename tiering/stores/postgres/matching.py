@@ -16,6 +16,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Kind
+from tiering.model.batching import batched_until
 from tiering.stores.arrow.bit_set import BitSet
 from tiering.stores.arrow.buffers import numeric_array
 from tiering.stores.arrow.sizes import size_bound
@@ -96,15 +97,5 @@ def load_chunks(
 
 
 def _gather_chunks(batches: Iterable[pa.RecordBatch]) -> Iterator[list[pa.RecordBatch]]:
-    chunk: list[pa.RecordBatch] = []
-    chunk_bytes = 0
-    for batch in filter(len, batches):
-        chunk.append(batch)
-        # A filtered batch keeps its whole dictionaries.
-        chunk_bytes += max(batch.nbytes, sum(map(size_bound, batch.columns)))
-        if chunk_bytes >= CHUNK_BYTES:
-            yield chunk
-            chunk = []
-            chunk_bytes = 0
-    if chunk:
-        yield chunk
+    # A filtered batch keeps its whole dictionaries.
+    return batched_until(filter(len, batches), CHUNK_BYTES, lambda b: max(b.nbytes, sum(map(size_bound, b.columns))))

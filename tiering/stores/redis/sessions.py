@@ -7,9 +7,9 @@ Source: https://redis.io/docs/latest/develop/reference/eviction/
 
 from __future__ import annotations
 
-import itertools
 from typing import Any
 
+from tiering.model.batching import batched
 from tiering.stores.redis.heat import HeatCounters
 
 KEYS = "session:*"
@@ -69,8 +69,7 @@ def remove_expired(redis: HeatCounters, now: float, *, dry_run: bool = False) ->
     """
     count = 0
     with redis.client("remove", "expired sessions") as client:
-        keys = client.scan_iter(match=KEYS, count=_BATCH_SIZE, _type="string")
-        while batch := list(itertools.islice(keys, _BATCH_SIZE)):
+        for batch in batched(client.scan_iter(match=KEYS, count=_BATCH_SIZE, _type="string"), _BATCH_SIZE):
             pipeline = client.pipeline(transaction=False)
             for key in batch:
                 pipeline.getrange(key, 0, _HEADER_BYTES - 1)

@@ -30,6 +30,7 @@ from pathlib import Path
 from tiering import errors
 from tiering.access.stores.journal.notes import FlushNotes
 from tiering.access.stores.journal.segments import FORMAT, has_known_format, pack_record, read_segment, repair
+from tiering.process.files import sync_directory, try_lock
 
 log = logging.getLogger(__name__)
 
@@ -161,7 +162,7 @@ class WriteJournal:
         self._file_bytes = 0
         self.is_long = len(self._segments()) > 1
         # O_DSYNC makes the file's data durable, but not its directory entry.
-        _sync_directory(self.directory)
+        sync_directory(self.directory)
 
     def _translate_error(self, exc: OSError) -> errors.TieringError:
         if exc.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
@@ -306,14 +307,6 @@ def _acknowledge(records: list[_PendingAppend], problem: errors.TieringError | N
         record.done(record.number, problem)
 
 
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def open_journals(root: Path) -> list[WriteJournal]:
     """Take over every unlocked journal under `root`, or create one. New records go to the first.
 
@@ -343,7 +336,7 @@ def create_journal(root: Path) -> WriteJournal:
         while True:  # a process of an earlier release may take over the new directory first
             directory = root / uuid.uuid4().hex
             directory.mkdir(mode=0o700)
-            _sync_directory(root)
+            sync_directory(root)
             if journal := _lock_journal(directory):
                 return journal
 
@@ -390,9 +383,7 @@ def lock_directory(directory: Path) -> Iterator[int]:
 def _lock_journal(directory: Path) -> WriteJournal | None:
     """Lock a journal directory. Return None if a running process holds it or its format is unknown."""
     descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    if not try_lock(descriptor):
         os.close(descriptor)
         return None
     for path in directory.glob("*.log"):

@@ -5,17 +5,16 @@ This is slower than RESTORE and not atomic: a concurrent reader may see part of 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import islice
-from typing import Any, TypeVar
+from collections.abc import Iterator
+from typing import Any
 
 from tiering import errors
+from tiering.model.batching import batched
 
 BATCH_SIZE = 1000
 """The number of elements read and written at a time."""
 
 Words = tuple[Any, ...]
-T = TypeVar("T")
 
 
 def write_by_type(source: Any, target: Any, key: bytes, expires_ms: int, version: str) -> None:
@@ -47,10 +46,10 @@ def _value_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterat
         for begin in range(0, source.llen(key), BATCH_SIZE):
             yield "RPUSH", key, *source.lrange(key, begin, begin + BATCH_SIZE - 1)
     elif kind == "set":
-        for members in _batches(source.sscan_iter(key, count=BATCH_SIZE)):
+        for members in batched(source.sscan_iter(key, count=BATCH_SIZE), BATCH_SIZE):
             yield "SADD", key, *members
     elif kind == "zset":
-        for scored in _batches(source.zscan_iter(key, count=BATCH_SIZE)):
+        for scored in batched(source.zscan_iter(key, count=BATCH_SIZE), BATCH_SIZE):
             yield "ZADD", key, *(word for member, score in scored for word in (repr(score), member))
     elif kind == "hash":
         yield from _hash_commands(source, key, version)
@@ -61,7 +60,7 @@ def _value_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterat
 
 
 def _hash_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
-    for pairs in _batches(source.hscan_iter(key, count=BATCH_SIZE)):
+    for pairs in batched(source.hscan_iter(key, count=BATCH_SIZE), BATCH_SIZE):
         yield "HSET", key, *(word for pair in pairs for word in pair)
         fields = [field for field, _ in pairs]
         ends = source.execute_command("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
@@ -103,12 +102,6 @@ def _pending_commands(source: Any, key: bytes, group: bytes) -> Iterator[Words]:
             times = ("IDLE", entry["time_since_delivered"], "RETRYCOUNT", entry["times_delivered"])
             yield "XCLAIM", key, group, entry["consumer"], 0, entry["message_id"], *times, "JUSTID", "FORCE"
         after = b"(" + entries[-1]["message_id"]
-
-
-def _batches(elements: Iterable[T]) -> Iterator[list[T]]:
-    rest = iter(elements)
-    while part := list(islice(rest, BATCH_SIZE)):
-        yield part
 
 
 def _unsupported_error(key: bytes, feature: str) -> errors.PermanentError:

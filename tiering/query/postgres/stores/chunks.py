@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pyarrow as pa
 
 from tiering.model import EXACT_COLUMN, Kind
+from tiering.model.batching import batched_until
 from tiering.model.table_time import time_axis
 from tiering.query.engine import DatasetScan, quote_identifier
 from tiering.query.stores import duck
@@ -35,16 +36,5 @@ def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.
         tests.append(f"({test})")
         parameters.extend(bound.values)
     rows = f"{quote_identifier(scan.dataset.name)} WHERE {' AND '.join(tests)}"
-    chunk = []
-    size_bytes = 0
-    for batch in filter(
-        len, stream_result(engine, f"SELECT {', '.join(values)}, {EXACT_COLUMN} FROM {rows}", parameters)
-    ):
-        chunk.append(batch)
-        size_bytes += batch.nbytes
-        if size_bytes >= CHUNK_BYTES:
-            yield chunk
-            chunk = []
-            size_bytes = 0
-    if chunk:
-        yield chunk
+    batches = stream_result(engine, f"SELECT {', '.join(values)}, {EXACT_COLUMN} FROM {rows}", parameters)
+    yield from batched_until(filter(len, batches), CHUNK_BYTES, lambda batch: batch.nbytes)
