@@ -1,8 +1,14 @@
-"""Delete chosen rows or documents in any tier, and bring them back within the undo window.
+"""Delete or update chosen rows in any storage tier, and undo such a change. This is `tiering delete` and `tiering
+update`.
 
-Read api.py first, then unit.py (the steps for one unit) and tables.py or documents.py. condition.py finds the keys
-that a SQL condition selects, and undo.py gives deleted rows back. children.py extends a delete to a family, and
-tenants/ schedules deletes by the retention of each tenant. updates/ changes rows in the same steps.
+Read api.py first, which runs a delete. It calls unit.py for each time range (a *unit*), and unit.py calls tables.py or
+documents.py.
+
+- condition.py finds the keys of the rows that a SQL condition selects.
+- children.py also deletes the rows of child tables.
+- undo.py restores deleted rows.
+- updates/ changes rows in the same steps as a delete.
+- tenants/ deletes rows on a schedule, according to each tenant's retention period.
 """
 
 from lazy_loader import attach_stub

@@ -1,8 +1,9 @@
-"""Delete the rows that a query selects, unit by unit.
+"""Run `tiering delete`: remove the rows that a condition selects from all storage tiers, one time range at a time.
 
-The query finds the keys once, and only those are deleted. A row may be corrected between the query and its deletion,
-so the rows that can change are hashed, the query is repeated for them, and a row is deleted only while it has that
-hash. Units in which something changed are queried again in another round.
+A query finds the keys once, and only rows with those keys are deleted. The application may change a row between the
+query and its deletion. To notice that, this module hashes the rows that are still writable, repeats the query for them,
+and deletes a row only while it still has that hash. Time ranges in which something changed are queried again in another
+round.
 """
 
 from __future__ import annotations
@@ -44,24 +45,25 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 ROUNDS = 8
-"""The maximum number of attempts to delete from a unit whose rows keep changing or moving."""
+"""The maximum number of attempts to delete from a time range whose rows keep changing or moving."""
 
 KeysByUnit = Mapping[Unit, set[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
 class SelectedRows:
-    """The rows that a delete has selected.
+    """The rows that a delete or an update has selected, grouped by time range.
 
     Attributes:
-        known: the units that existed when the rows were selected, in order.
-        records: the ledger's units from before the query, by their start.
-        span: a time range that contains all selected rows.
-        recheck: whether each of a unit's keys has a row that can change, and it still satisfies the condition. If so,
-            `find` is not repeated.
-        had_late_rows: a selected row may have hidden a stored one, which shows again if it is deleted meanwhile.
-        identity: the condition as text. With it, a delete that stops halfway is reported until one with the same
-            identity finishes. It is empty for Tiering's own deletes, which their next run continues.
+        known: The time ranges that existed when the rows were selected, in order.
+        records: Where each moved time range was stored before the query, by the start of the time range.
+        span: A time range that contains all selected rows.
+        recheck: A function that returns whether all the given keys still have a writable row that satisfies the
+            condition. If it returns True, the query `find` is not repeated.
+        had_late_rows: Whether a selected hot row may hide an older, moved version of itself. The older version becomes
+            visible again if the application deletes the hot row meanwhile.
+        identity: The condition as text. A delete that stops halfway is reported as unfinished until a delete with the
+            same text finishes. It is empty for scheduled deletes, which the next run continues anyway.
     """
 
     dataset: Dataset
@@ -75,7 +77,9 @@ class SelectedRows:
     identity: str = ""
 
     def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
-        """Summarise the selected rows per unit, or the deleted rows if their `counts` are given."""
+        """Count the selected rows of each time range. If `counts` is given, report those numbers of changed rows
+        instead.
+        """
         counts = {unit: len(keys) for unit, keys in self.keys.items()} if counts is None else counts
         return plan.summarize_counts(
             self.dataset.name, counts, {begin: record.tier for begin, record in self.records.items()}
@@ -114,7 +118,11 @@ def require_deletable(dataset: Dataset) -> None:
 def select_rows(
     stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)
 ) -> SelectedRows:
-    """Find the rows to delete, which are known to be in `span`. Read-only. Raises DocumentConflict."""
+    """Find the rows to delete, without changing anything. All selected rows must lie in the time range `span`.
+
+    Raises:
+        DocumentConflict: A selected MongoDB document has conflicting versions in different tiers.
+    """
     require_deletable(dataset)
     selection = find_rows(stores, dataset, find, span)
     keys = selection.keys
@@ -127,14 +135,16 @@ def select_rows(
 
 
 def select_matching_rows(condition: RowCondition, rows_max: int | None = None) -> SelectedRows:
-    """Like `select_rows`, for a SQL condition. Raises TooManyRows as soon as it has found more than `rows_max`."""
+    """Find the rows that satisfy a SQL condition, for a delete. Raise TooManyRows as soon as more than `rows_max` are
+    found.
+    """
     selection = select_rows(condition.stores, condition.dataset, partial(condition.find_keys, rows_max=rows_max))
     # A later round only keeps keys that were selected here, so rows that are inserted meanwhile must not stop it.
     return replace(selection, find=condition.find_keys, identity=condition.text.strip())
 
 
 def find_rows(stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)) -> SelectedRows:
-    """Find rows, and assign them to their units. Read-only."""
+    """Call `find` to get the keys of the matching rows, and group the keys by time range. Nothing is changed."""
     require_definition(stores, dataset)
     records = _read_unit_records(stores, dataset)
     bounds = deletion_effects_of(dataset).hot_bounds(stores, dataset)
@@ -149,11 +159,11 @@ def _read_unit_records(stores: Stores, dataset: Dataset) -> dict[datetime, UnitR
 
 
 def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime, action: str = "delete") -> None:
-    """Refuse a delete, or an "update", of which any part is forbidden. Read-only.
+    """Raise an error if any selected row must not be changed. `action` is "delete" or "update", for the error message.
 
     Raises:
-        HeldError: a selected row is under a legal hold, or is the only copy of a trimmed document.
-        ObjectLocked: a selected row's unit is under object lock.
+        HeldError: A selected row is under a legal hold, or is the only remaining copy of a TradingAgents-CN document.
+        ObjectLocked: The Parquet file of a selected row is protected by S3 Object Lock.
     """
     name = selection.dataset.name
     operation = "delete from" if action == "delete" else action
@@ -175,7 +185,7 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime, 
 
 
 def list_cold_records(units: Collection[Unit], records: Mapping[datetime, UnitRecord]) -> list[UnitRecord]:
-    """List the ledger records of the given units, keeping only units in the cold tier."""
+    """Return the storage records of those time ranges in `units` whose rows are in a Parquet file on S3."""
     return [record for unit in units if (record := records.get(unit.begin)) and record.tier is Tier.COLD]
 
 
@@ -194,16 +204,17 @@ def delete(
     number: int = 0,
     expiry: ExpiryDetails | None = None,
 ) -> Deleted:
-    """Delete the selected rows that still satisfy the condition. Can be killed at any time, and selected again.
+    """Delete the selected rows that still satisfy the condition, together with their child rows.
 
-    Their child rows are deleted too. Pass the `number` of an earlier call to continue that delete, and `expiry` if the
-    rows are deleted because their retention has ended.
+    If the process is killed, select the rows again and repeat the call. Pass the `number` of an earlier call to
+    continue that delete, and `expiry` if the rows are deleted because their retention has ended.
 
     Raises:
-        HeldError, ObjectLocked: as for `require_unprotected`. Nothing was deleted.
-        NotReconciled: the stores diverge after a restore or failover. Nothing was deleted.
-        InDeepArchive: a unit must be restored first; the restore has been requested. Nothing was deleted.
-        CommitConflict, LeaseHeld: rows kept changing, or another run kept a unit. Other units may be done.
+        HeldError, ObjectLocked: A row is under a legal hold or S3 Object Lock. Nothing was deleted.
+        NotReconciled: A database was restored, and `tiering reconcile` has not run yet. Nothing was deleted.
+        InDeepArchive: A file must first be restored from S3 Deep Archive, which has been requested. Nothing was
+            deleted.
+        CommitConflict, LeaseHeld: Rows kept changing, or another run was moving them. Some rows may have been deleted.
     """
     dataset = selection.dataset
     with begin_operation(stores, Operation.DELETE, actor, [dataset]):
@@ -235,7 +246,7 @@ def delete(
 
 
 def draw_correction_number(stores: Stores) -> int:
-    """Return a number that no delete has had."""
+    """Allocate a new, unique number for a delete or an update. Users pass this number to `tiering undo`."""
     with stores.warm.transaction("number", "a delete") as connection:
         return takeover.new_move_id(connection)
 
@@ -277,9 +288,9 @@ def _delete_in_rounds(
 def _snapshot_targets(
     request: CorrectionRequest, selection: SelectedRows, pending_keys: KeysByUnit, *, is_first: bool
 ) -> list[UnitSelection]:
-    """Record the current state of the rows still to delete, and keep the rows that satisfy the condition.
+    """Hash the rows that remain to be deleted, and drop the keys of rows that no longer satisfy the condition.
 
-    The newest unit comes first, because its rows are the most likely to change.
+    The result lists the newest time range first, because its rows are the most likely to change.
     """
     stores = request.stores
     dataset = request.dataset
@@ -303,7 +314,9 @@ def _snapshot_targets(
 
 
 def _is_still_selected(selection: SelectedRows, target: UnitSelection) -> bool:
-    """Return whether the rows of a unit that has not moved are known to satisfy the condition, without a query."""
+    """Return whether the selected rows of a time range are known to still satisfy the condition, without repeating the
+    query.
+    """
     if not (target.versions or selection.had_late_rows):
         return True
     return selection.recheck is not None and selection.recheck(target.unit, target.keys)

@@ -1,10 +1,10 @@
-"""Delete the moved rows of child tables, before their parent rows are deleted.
+"""Delete the moved rows of child tables, such as order items, before their parent rows are deleted.
 
-A child row is selected only through its parent. Deleting children first lets an interrupted delete find the remaining
-rows again.
+A child row can be found only through its parent row. Deleting the children first lets an interrupted delete find the
+remaining rows again.
 
-Children that are still in the application's tables are deleted in the same statement as their parents
-(stores/postgres.py). This module only records their trash entry.
+Child rows that are still in the application's tables are deleted in the same statement as their parents
+(stores/postgres.py). For those rows, this module only records where they are saved for an undo.
 """
 
 from __future__ import annotations
@@ -32,7 +32,11 @@ log = logging.getLogger(__name__)
 
 
 def require_whole_family(stores: Stores, root: Dataset, units: Collection[Unit]) -> None:
-    """Raise PermanentError unless the children of these units can be found, and given back by an undo."""
+    """Raise PermanentError unless all child rows of the given time ranges can be found, deleted, and restored by an
+    undo.
+
+    For example, the delete is refused if one of the related tables has been dropped.
+    """
     if dropped := find_dropped_relative(stores, root):
         cause = (
             f"the related table {dropped.hot_table} was dropped, so Tiering cannot tell which child rows belong to "
@@ -68,9 +72,9 @@ def require_whole_family(stores: Stores, root: Dataset, units: Collection[Unit])
 
 
 def delete_children(request: CorrectionRequest, parents: UnitSelection, span: plan.Span) -> bool:
-    """Delete the child rows, at every depth, of the selected parent rows in one unit.
+    """Delete the children, grandchildren and so on of the selected parent rows in one time range.
 
-    The parents must lie in the time range `span`. Return False if any rows have moved or changed meanwhile.
+    The parent rows must lie within `span`. Return False if any rows have moved or changed meanwhile.
     """
     span = max(span[0], parents.unit.begin), min(span[1], parents.unit.end)
     for child in reversed(request.dataset.family[1:]):
@@ -90,9 +94,9 @@ def delete_children(request: CorrectionRequest, parents: UnitSelection, span: pl
 
 
 def _count_unmoved_children(request: CorrectionRequest, child: Dataset, parents: UnitSelection) -> int | None:
-    """Count the rows of a child table that belong to the selected parents, without reading the whole unit.
+    """Count the rows of a child table that belong to the selected parent rows, using only the application's tables.
 
-    Return None if any of the child's rows in that time range have been moved.
+    Return None if any rows of that time range have been moved, because the count would then be incomplete.
     """
     if parents.record:
         return None

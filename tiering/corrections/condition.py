@@ -47,11 +47,13 @@ TextRow = dict[str, str | None]
 
 
 class TooManyRows(errors.RowsRefused):
-    """A condition selects more rows than the caller allows. The search has stopped, so their number is not known."""
+    """Raised when a condition selects more rows than the caller allows. The search stops early, so the total is
+    unknown.
+    """
 
 
 def too_many_rows_error(operation: str, dataset: Dataset, rows_max: int) -> TooManyRows:
-    """Return the refusal for `--max-rows`."""
+    """Build the error for a condition that selects more rows than `--max-rows` allows."""
     cause = f"the condition selects more than the maximum of {plural(rows_max, 'row')}"
     hint = "Nothing was changed. Check the condition, or raise the maximum. A dry run counts all selected rows."
     return TooManyRows(operation, dataset.name, cause, hint)
@@ -59,10 +61,10 @@ def too_many_rows_error(operation: str, dataset: Dataset, rows_max: int) -> TooM
 
 @dataclass(frozen=True, slots=True)
 class RowCondition(ABC):
-    """A SQL WHERE condition that selects the rows to delete from a dataset.
+    """A SQL WHERE condition that selects the rows to delete or update in a dataset.
 
-    If the search needs a file in deep archive, its restore is requested at `now`. For a condition written by a user,
-    pass that user's SQL `settings`.
+    If the search needs a file that is in S3 Deep Archive, a restore of that file is requested at the time `now`. For a
+    condition written by a user, `settings` must be the time zone and date style that the user expects.
     """
 
     stores: Stores
@@ -77,11 +79,11 @@ class RowCondition(ABC):
 
     @abstractmethod
     def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
-        """Select the keys and times of the rows that satisfy the condition.
+        """Return the key and the time of each row that satisfies the condition.
 
         Raises:
-            BadQuery: the text is not one boolean expression, or would take a value for NULL.
-            TooManyRows: there are more than `rows_max`.
+            BadQuery: The text is not a single boolean expression, or it would wrongly treat some stored values as NULL.
+            TooManyRows: More than `rows_max` rows match.
         """
 
     @abstractmethod
@@ -101,7 +103,7 @@ class RowCondition(ABC):
 
 
 def span_condition(dataset: Dataset, span: Span) -> str:
-    """Return SQL for the rows of a time range. The table's alias is the dataset's name."""
+    """Return a SQL condition for the rows of a time range. The query must use the dataset's name as the table alias."""
     time = f"{quote_identifier(dataset.name)}.{quote_identifier(dataset.time_column)}"
     return f"{time} >= {time_literal(dataset, span[0])} AND {time} < {time_literal(dataset, span[1])}"
 
@@ -109,7 +111,9 @@ def span_condition(dataset: Dataset, span: Span) -> str:
 def build_condition(
     stores: Stores, dataset: Dataset, text: str, now: datetime, settings: SqlSettings = TIERING_SQL
 ) -> RowCondition:
-    """Return the condition for a dataset's kind."""
+    """Wrap the text of a WHERE clause in a `TableCondition` for a table, or in a `DocumentCondition` for a
+    collection.
+    """
     condition_class = TableCondition if dataset in list_tiered_tables(stores) else DocumentCondition
     return condition_class(stores, dataset, text, now, settings=settings)
 
@@ -135,11 +139,11 @@ class TableCondition(RowCondition):
 
     @property
     def _user_expressions(self) -> list[str]:
-        """What the user has written besides the condition."""
+        """The SQL expressions that the user has written besides the condition, such as the new values of an update."""
         return []
 
     def _query_at_most(self, expressions: Sequence[str], span: Span | None, rows_max: int | None) -> list[pa.Table]:
-        """Like `_query`, but raise TooManyRows at the first row beyond `rows_max`."""
+        """Run the query for the matching rows, but raise TooManyRows as soon as more than `rows_max` rows are found."""
         if rows_max is None:
             return self._query(expressions, span)
         # The engine copies all hot and warm rows before it evaluates the first. So the hot table is asked directly
@@ -178,7 +182,9 @@ class TableCondition(RowCondition):
     def _query(
         self, expressions: Sequence[str], span: Span | None, ending: str = "", rows_enough: int | None = None
     ) -> list[pa.Table]:
-        """Select each row's time in microseconds, and some expressions."""
+        """Query all tiers for the matching rows. Each result row has the time in microseconds, followed by
+        `expressions`.
+        """
         micros = time_axis(self.dataset).micros_sql(self._time_column)
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
         checked_micros = f"CASE WHEN true THEN {micros} WHEN\n{self.text}\nTHEN NULL END"
@@ -214,7 +220,7 @@ def key_expressions(stores: Stores, dataset: Dataset, times: TimeSettings = TIER
 
 
 def encode_keys(columns: Sequence[pa.Array]) -> list[bytes]:
-    """Turn the results of `key_expressions` into one line for each row."""
+    """Encode the key columns of each row as one line in PostgreSQL's COPY text format."""
     rows = _list_rows(columns)
     return encode_rows(rows, ["text"] * len(columns)).split(b"\n")[: len(rows)]
 
@@ -280,9 +286,10 @@ class DocumentCondition(RowCondition):
             raise BadQuery("delete from", self.dataset.name, cause, hint)
 
     def _require_exact(self, exact: pa.ChunkedArray) -> None:
-        """Raise BadQuery if the condition uses a field whose value appears as NULL in queries, such as NaN.
+        """Raise BadQuery if the condition uses a field with values that queries show as NULL, such as NaN.
 
-        `exact` is the `_exact` column of the selected rows, which holds such values.
+        `exact` is the `_exact` column of the selected rows. That column holds the values that do not fit their column's
+        type.
         """
         names = {name for text in exact.drop_null().unique().to_pylist() for name in json.loads(text)}
         words = self.text.lower()

@@ -1,7 +1,8 @@
-"""Delete documents of a MongoDB dataset from all tiers.
+"""Delete documents of a MongoDB dataset from all storage tiers.
 
-A cold unit's file is rewritten. Warm and hot documents are removed only if unchanged since they were selected. The
-versions of an `_id` are deleted from oldest to newest: cold, warm, hot. Only the newest is kept in the trash.
+A Parquet file on S3 is written again without the documents. A document in the hot or warm collection is removed only if
+it has not changed since it was selected. If an `_id` has versions in several tiers, they are deleted from oldest to
+newest: cold, warm, hot. Only the newest version is saved for an undo.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ _AFTER_ALL_HEX = "g"
 
 
 def _trash_collection(context: MoveContext) -> DatasetCollection:
-    """Return the collection that keeps the deleted documents of all the delete's units."""
+    """Return the collection in which a delete saves the removed documents, so that `tiering undo` can restore them."""
     return replace(
         hot_collection_of(context),
         collection=f"trash_{context.dataset.name}_{context.record.correction.number}_deleted",
@@ -71,20 +72,22 @@ def _trash_collection(context: MoveContext) -> DatasetCollection:
 
 
 class DocumentDeletion(DeletionEffects):
-    """Deletes from a collection's units."""
+    """Deletes documents of a MongoDB collection from every storage tier, one time range at a time."""
 
     def describe_direct_delete(self, dataset: Dataset) -> str:
         """Return the part of an error hint that tells the user to delete with a MongoDB driver."""
         return "the collection with your MongoDB driver"
 
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
-        """Return none: a collection has no partitions."""
+        """Return an empty dictionary, because a MongoDB collection has no partitions."""
         return {}
 
     def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
-        """Raise DocumentConflict if a selected document, or a moved document in `span`, has conflicting versions.
+        """Raise DocumentConflict if a selected document, or a moved document in `span`, has conflicting versions in two
+        tiers.
 
-        The condition would have been evaluated on only a part of such a document.
+        The newer version may contain only some of the document's fields, so the condition could give the wrong answer
+        for it.
         """
         conflicting_keys = ConflictFinder(stores, dataset).conflicting_keys(
             [key for batch in _find_by_ids(hot_collection(stores, dataset), keys) for key in document_keys(batch)]
@@ -99,21 +102,23 @@ class DocumentDeletion(DeletionEffects):
             raise errors.DocumentConflict("delete from", dataset.name, conflict_cause(len(conflicting_keys)), hint)
 
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
-        """Do nothing: the policy declares a collection's columns."""
+        """Do nothing. A collection needs no preparation, because the policy file declares its columns."""
 
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:
-        """Return the store and the location of the unit's deleted documents."""
+        """Return the database and the collection in which the time range's deleted documents are saved for an undo."""
         return "documents", trash_location(
             _trash_collection(context), Side.HOT, None if plan.is_undated(context.unit) else context.unit
         )
 
     def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
-        """Return the total bytes of the trash collections, counting a collection that units share only once."""
+        """Return the total size in bytes of the collections that hold deleted documents. Each collection is counted
+        once.
+        """
         names = {place.collection for item in items if (place := open_trash(stores, dataset, item))}
         return sum(map(stores.hot_documents.size_bytes, names))
 
     def hash_row_versions(self, request: CorrectionRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
-        """Hash the unit's hot and warm documents that have these `_id`s."""
+        """Return a hash of each hot or warm document in the time range that has one of the given `_id`s."""
         sides = (side(request.stores, request.dataset) for side in (hot_collection, warm_collection))
         batches = (
             _filter_by_unit(request.dataset, unit, batch) for place in sides for batch in _find_by_ids(place, keys)
@@ -121,10 +126,11 @@ class DocumentDeletion(DeletionEffects):
         return {bytes(row) for batch in batches for row in document_digests(batch)}
 
     def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[UnitSelection]) -> None:
-        """Mark older versions of the selected documents in other units' files as superseded.
+        """Mark older versions of the selected documents as replaced, if they are in the Parquet files of other time
+        ranges.
 
-        Such a version is left behind when a document's time changes. Only the hot or warm document hides it, so it
-        would reappear after the delete. The next merge of its unit removes it.
+        Such a version is left behind when the application changes a document's time. Only the hot or warm document
+        hides it, so it would reappear after the delete. The marked version is removed when its file is next rewritten.
         """
         begin_by_id = {key: target.unit.begin for target in targets if target.versions for key in target.keys}
         records = stores.ledger.units(dataset.name, fingerprints=False) if begin_by_id else []
@@ -141,10 +147,11 @@ class DocumentDeletion(DeletionEffects):
     def rewrite_unit(
         self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
-        """Remove the documents from a warm unit, or write and verify a cold unit's file without them.
+        """Remove the selected documents from the warm collection, or write and verify a new Parquet file without them.
 
         Returns:
-            The VERIFIED move, and how many of the documents no newer version hides. None if the unit has none of them.
+            The verified move, and the number of removed documents that readers could see. None if the time range
+            contains none of the documents.
         """
         if old_copy.tier is Tier.COLD:
             return _rewrite_file(context, target, old_copy)
@@ -163,7 +170,7 @@ class DocumentDeletion(DeletionEffects):
         return context.mark_verified(row_count=warm.count(context.unit)), count
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
-        """Record the rewritten unit in the ledger, or remove the unit's record if no documents remain."""
+        """Record the new location and size of the time range. If no documents remain, remove its record instead."""
         if old_copy.tier is Tier.COLD:
             kind_of(context.dataset).read_copies.forget(context.stores, connection, context.dataset, context.unit.begin)
             if context.record.row_count:
@@ -182,7 +189,9 @@ class DocumentDeletion(DeletionEffects):
         return context.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
 
     def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
-        """Move the selected documents that are unchanged to the trash, warm before hot, and return their number."""
+        """Delete the selected warm and hot documents that have not changed, saving them for an undo. Return their
+        number.
+        """
         count = _remove_warm_documents(context, connection, target)
         hot = hot_collection_of(context)
         if target.record:
@@ -205,7 +214,10 @@ class DocumentDeletion(DeletionEffects):
         return True
 
     def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
-        """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
+        """Insert deleted documents into the hot collection again, and return their number.
+
+        A document is skipped if its `_id` exists in any tier, because it was then written again after the delete.
+        """
         (trashed,) = family
         context = trashed.context
         record = trashed.record
@@ -235,7 +247,7 @@ class DocumentDeletion(DeletionEffects):
 
 
 def _exclude_newer_ids(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> Filter:
-    """Return a filter that excludes ObjectIds greater than every `_id` in these units.
+    """Return a MongoDB filter that excludes every ObjectId greater than the largest `_id` in the given time ranges.
 
     ObjectIds grow with time, so few hot documents pass the filter.
     """
@@ -310,10 +322,10 @@ def _copy_to_trash(context: MoveContext, batch: RawBatch) -> int:
 
 
 def _remove_warm_documents(context: MoveContext, connection: Connection, target: UnitSelection) -> int:
-    """Remove the selected warm documents that are unchanged, and return their number.
+    """Remove the selected documents from the warm collection unless they have changed, and return their number.
 
-    Warm versions that a hot document hides are removed too, but not counted. If the hot version has a different time,
-    the hidden version may be in another unit, whose document count is then updated.
+    A warm document that is hidden by a newer hot version is removed too, but is not counted. If the hot version has a
+    different time, the warm version may belong to another time range, whose document count is then updated.
     """
     hot = hot_collection_of(context)
     warm = warm_collection_of(context)
@@ -357,7 +369,9 @@ def _recount_warm_unit(context: MoveContext, connection: Connection, unit: Unit)
 
 
 def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[bytes]) -> dict[Unit, list[bytes]]:
-    """Return which of the given `_id`s occur in each cold unit's file, reading only the `_id` column."""
+    """Search Parquet files for the given `_id`s, and return those found in each time range. Only the `_id` column is
+    read.
+    """
     if not cold or not keys:
         return {}
     by_location = {record.location: record.unit for record in cold}

@@ -78,28 +78,37 @@ class DeletionEffects(RowEffects, Protocol):
     noun: str = "a delete"
 
     def describe_direct_delete(self, dataset: Dataset) -> str:
-        """Say where and how to delete from a dataset that does not move."""
+        """Return the part of an error hint that says how to delete directly from a dataset whose rows are never
+        moved.
+        """
 
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
-        """Map the start of each partition in the hot store to its end."""
+        """Return the time bounds of the partitions in the hot database, as a map from each start to its end."""
 
     def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
-        """Raise an error if the search of `span` may have evaluated the condition on an incomplete row."""
+        """Raise an error if the condition may have been evaluated on an incomplete version of a row in the time range
+        `span`.
+        """
 
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do any setup that cannot run later, while the delete's transactions hold their locks."""
 
     def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
-        """Return the bytes that deleted rows take in the hot store."""
+        """Return the disk space, in bytes, that the saved copies of deleted rows take in the hot database."""
 
     def hash_row_versions(self, request: CorrectionRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
-        """Hash the rows with these keys that can still change, so that a later write is not deleted."""
+        """Hash the rows with these keys that the application can still write, so that a row changed later is not
+        deleted.
+        """
 
     def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[UnitSelection]) -> None:
-        """Keep older versions of the selected rows in other units from reappearing."""
+        """Make sure that older versions of the selected rows, stored in other time ranges, do not reappear after the
+        delete.
+        """
 
     def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
-        """Put deleted rows back into the hot store, and return their number for each dataset in `family`.
+        """Insert deleted rows into the hot database again, and return their number for each of the related tables in
+        `family`.
 
-        Children are restored first. A row is skipped if its key already exists in any tier.
+        Child tables are restored first. A row is skipped if its key already exists in any tier.
         """

@@ -1,4 +1,4 @@
-"""Define the input and result types of a delete, and group the selected keys by unit (time range)."""
+"""Define the input and result types of a delete or an update, and group the selected keys by time range."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EARLIEST, LATEST
 
 SelectedKeys = Iterable[tuple[bytes, datetime | None]]
-"""Pairs of a row's key and its time. The time is None if the row belongs to no unit.
+"""Pairs of a row's key and its time. The time is None if the row has no usable time.
 
-A key is a line in COPY's text format, or a raw `_id`.
-
-In an append-only table the line has the row's time and hash, and the hash of a duplicate is followed by its number.
+A table's key is a line in PostgreSQL's COPY text format, and a document's key is its `_id` in BSON. For a table without
+a key, the line contains the row's time and a hash of the row. Identical rows are numbered.
 """
 
 Span = tuple[datetime, datetime]
 
 KeyFinder = Callable[[Span | None], SelectedKeys]
-"""Selects the rows to delete as they are now: all of them, or at least those within a time range."""
+"""A function that returns the keys of the rows that match now. If given a time range, it may skip rows outside it."""
 
 
 class SkippedRows(StrEnum):
-    """What an update does with the rows that the undo of an earlier update had to skip."""
+    """The choices of `--skipped-rows`: whether to update rows that an earlier update changed and its undo could not
+    restore.
+    """
 
     LEAVE = "leave"
     CHANGE = "change"
@@ -35,7 +36,7 @@ class SkippedRows(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class UnitCount:
-    """The number of rows of one unit that were deleted, or would be."""
+    """The number of rows that were deleted or updated in one time range, or would be in a dry run."""
 
     unit: str
     tier: Tier
@@ -47,9 +48,9 @@ class Deleted:
     """The result of a delete or an update, or of its dry run.
 
     Attributes:
-        units: those that had selected rows, oldest first.
-        number: identifies it for `tiering undo`; None if nothing was changed.
-        undo_until: when the sweep may destroy the deleted rows or the old values.
+        units: The row count of each time range that had selected rows, oldest first.
+        number: The number to pass to `tiering undo`, or None if nothing was changed.
+        undo_until: The time until which the deleted rows or old values are kept for an undo.
     """
 
     dataset: str
@@ -60,35 +61,40 @@ class Deleted:
 
 
 def undated_unit(dataset: str) -> Unit:
-    """Return the stand-in unit for rows without a usable time, which never leave the hot tier. Its range is empty."""
+    """Return an empty placeholder time range for rows without a usable time. Such rows never leave the hot tier."""
     return Unit(dataset, LATEST, LATEST)
 
 
 def is_undated(unit: Unit) -> bool:
-    """Return whether a unit is the stand-in for rows without a usable time."""
+    """Return whether `unit` is the placeholder time range for rows without a usable time."""
     return unit.begin == unit.end
 
 
 def unit_name(unit: Unit) -> str:
-    """Return a unit's name for people."""
+    """Return the name of a time range for messages. The placeholder for rows without a time is called
+    `DATASET/undated`.
+    """
     return f"{unit.dataset}/undated" if is_undated(unit) else unit.name
 
 
 def is_within_unit(unit: Unit, at: datetime | None) -> bool:
-    """Return whether a row with this time belongs to a unit."""
+    """Return whether a row with the time `at` belongs to the time range `unit`."""
     return is_undated(unit) if at is None else unit.begin <= at < unit.end
 
 
 def table_time(at: datetime | None) -> datetime | None:
-    """Return a row's time, or None if the time is missing, infinite or outside the range that units cover.
+    """Return a row's time unchanged, or None if it is missing, infinite, or outside the years that Tiering supports.
 
-    This matches the SQL of `dated_condition`. An infinite time is recognised by its lack of a time zone.
+    This matches the SQL of `dated_condition`. An infinite time is recognized by its lack of a time zone.
     """
     return at if at and at.tzinfo and at >= EARLIEST.replace(day=2) and at.year < LATEST.year else None
 
 
 def group_by_unit(dataset: Dataset, known_units: Sequence[Unit], selected_keys: SelectedKeys) -> dict[Unit, set[bytes]]:
-    """Group keys by unit. `known_units` are the existing units, sorted; they may differ in length from the policy's."""
+    """Group row keys by the time range that each row belongs to.
+
+    `known_units` are the existing time ranges, sorted. They may have another length than the policy now specifies.
+    """
     groups: dict[Unit, set[bytes]] = {}
     grid = UnitGrid(dataset.unit, tuple((unit.begin, unit.end) for unit in known_units), fills_gaps=bool(dataset.table))
     unit = no_unit = undated_unit(dataset.name)
@@ -106,14 +112,16 @@ def group_by_unit(dataset: Dataset, known_units: Sequence[Unit], selected_keys: 
 
 
 def span_of(units: Collection[Unit]) -> Span | None:
-    """Return a time range that has all rows of these units; None if some have no time."""
+    """Return the smallest time range that covers all of `units`, or None if one of them holds rows without a time."""
     if any(map(is_undated, units)):
         return None
     return min(unit.begin for unit in units), max(unit.end for unit in units)
 
 
 def summarize_counts(dataset: str, counts: Mapping[Unit, int], tiers: Mapping[datetime, Tier]) -> Deleted:
-    """Summarise the row counts of units. A unit that is not in `tiers` is hot."""
+    """Build the result of a delete from the row count of each time range. A time range that is not in `tiers` is
+    hot.
+    """
     units = [
         UnitCount(unit_name(u), tiers.get(u.begin, Tier.HOT), count) for u, count in sorted(counts.items()) if count
     ]

@@ -1,4 +1,7 @@
-"""Repeat a delete after a table's unit was reverted to an older copy, using the keys in the trash."""
+"""Apply a delete again after an older copy of a table's time range has been restored.
+
+`tiering reconcile` calls this. The keys come from the deleted rows that were saved for an undo.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,11 @@ from tiering.stores.postgres import partitions
 def repeat_delete(
     stores: Stores, dataset: Dataset, move: MoveRecord, now: datetime, actor: str, *, has_older_hot_rows: bool
 ) -> bool:
-    """Remove a delete's keys from the unit's warm or cold copy, and return whether its rows are gone. Idempotent.
+    """Remove the rows of an earlier delete from a warm or cold time range again. Return whether they are all gone.
 
-    Hot rows stay, because they may have been written since. So if rows from before the delete have returned to the hot
-    table too (`has_older_hot_rows`), one with a deleted key makes the result False.
+    It is safe to call this twice. Hot rows are left alone, because they may have been written after the delete. Pass
+    `has_older_hot_rows` if the restore also put old rows into the hot table. The result is then False if such a row has
+    a deleted key.
     """
     effects = TableDeletion()
     _, trash_table = effects.locate_trash(MoveContext(stores, dataset, move, now, actor))

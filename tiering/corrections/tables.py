@@ -1,6 +1,7 @@
-"""Delete rows of a PostgreSQL dataset from all tiers.
+"""Delete rows of a PostgreSQL table from all storage tiers.
 
-For a warm or cold unit, a new copy without the rows is built next to the old copy, as in a merge.
+Moved rows are never changed in place. For a warm or cold time range, a new copy without the deleted rows is built next
+to the old copy, and then replaces it.
 """
 
 from __future__ import annotations
@@ -64,23 +65,25 @@ from tiering.stores.postgres.rows.transfer import datasets_in_batch
 
 
 class TableDeletion(DeletionEffects):
-    """Deletes from a table's units."""
+    """Deletes rows of a PostgreSQL table from every storage tier, one time range at a time."""
 
     def describe_direct_delete(self, dataset: Dataset) -> str:
         """Return the part of an error hint that tells the user to delete from the hot table with SQL."""
         return f"{dataset.hot_table} with SQL"
 
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
-        """Return the bounds of the hot and sealed partitions."""
+        """Return the time bounds of the table's partitions in the hot database, as a map from each start to its end."""
         with stores.hot.transaction("list partitions of", dataset.name, read_only=True) as connection:
             parts = partitions.list_hot_and_sealed(connection, dataset)
         return {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end}
 
     def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
-        """Do nothing: a late row always contains all its columns, so a condition never sees a partial row."""
+        """Do nothing. Unlike a MongoDB document, a row that is written again always contains all its columns."""
 
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
-        """Align the columns of the sealed and warm tables with the hot table, and read the column layout."""
+        """Add any new columns of the application's table to Tiering's own tables, and check that rows can be
+        deleted.
+        """
         install_dataset(stores, dataset)
         require_deletable(stores, dataset)
         # The condition has seen the values from before a migration, so it may have selected other rows.
@@ -88,17 +91,17 @@ class TableDeletion(DeletionEffects):
         read_layout(dataset)
 
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:
-        """Return the store and the name of the table that keeps the unit's deleted rows."""
+        """Return the database and the table in which the time range's deleted rows are saved for an undo."""
         return "hot", _trash_table(context)
 
     def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
-        """Return the total size of the trash tables in bytes."""
+        """Return the total size in bytes of the tables that hold deleted rows for an undo."""
         with stores.hot.transaction("measure the trash of", dataset.name, read_only=True) as connection:
             tables = partitions.existing_relations(connection, [item.location for item in items])
             return sum(partitions.size_bytes(connection, table) for table in tables)
 
     def hash_row_versions(self, request: CorrectionRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
-        """Hash the hot, late and sealed rows that have these keys."""
+        """Return a hash of each row in the hot database that has one of these keys."""
         with request.stores.hot.transaction("delete from", unit.name) as connection:
             rows = open_unit_rows(
                 connection, request.dataset, unit, request.read_layout(request.dataset).require_compatible()
@@ -107,15 +110,16 @@ class TableDeletion(DeletionEffects):
             return rows.hash_rows()
 
     def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[UnitSelection]) -> None:
-        """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
+        """Do nothing. The time is part of a row's key, so all versions of a row are in the same time range."""
 
     def rewrite_unit(
         self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
-        """Write and verify a copy of the unit without the selected rows, and save those rows in the trash.
+        """Write and verify a copy of the time range without the selected rows, and save those rows for an undo.
 
         Returns:
-            The VERIFIED move, and how many of those rows no hot row hides. None if the copy has none of the keys.
+            The verified move, and the number of removed rows that readers could see. None if the old copy contains none
+            of the selected keys.
         """
         context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
         deleted_rows = create_stage(context, partitions.stage_table(context.unit, "late"))
@@ -132,7 +136,10 @@ class TableDeletion(DeletionEffects):
         return commit_table_rewrite(context, connection, old_copy, _trash_table(context))
 
     def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
-        """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
+        """Delete the selected rows from the hot database unless they have changed, and return their number.
+
+        The rows are saved for an undo in the same transaction.
+        """
         with context.hot_transaction(connection) as hot:
             rows = _unit_rows(context, hot)
             rows.load_keys(rows.hot_table, target.keys)
@@ -149,7 +156,9 @@ class TableDeletion(DeletionEffects):
             return count
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
-        """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
+        """Return whether an unfinished move to the warm tier has no rows left. If so, its empty table goes to the
+        cleanup job.
+        """
         with context.hot_transaction(connection) as hot:
             sealed = _unit_rows(context, hot).sealed_table()
             if sealed is None:
@@ -163,9 +172,10 @@ class TableDeletion(DeletionEffects):
             return True
 
     def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
-        """Insert the deleted rows again in one transaction, and return their number for each table.
+        """Insert the deleted rows again in one transaction, and return their number for each of the related tables.
 
-        Child rows are first inserted into their table of late rows, and return from there together with their parents.
+        Child rows are first inserted into a holding table. They reach the application's table together with their
+        parent rows.
         """
         with family[0].context.hot_transaction(connection) as hot:
             return [_restore_rows(connection, hot, trashed) for trashed in family]
@@ -207,7 +217,9 @@ def _restore_rows(ledger: Connection, hot: Connection, trashed: TrashedRows) -> 
 
 @contextmanager
 def _connect_with_keys(context: MoveContext, target: UnitSelection) -> Iterator[Connection]:
-    """Open a session in the warm database that has the selected keys in KEYS, for all its transactions."""
+    """Open a connection to the warm database, and load the selected keys into a temporary table that lasts until it
+    closes.
+    """
     subject = str(context.unit)
     with (
         closing(context.stores.warm.connect(f"delete from {subject}")) as connection,
@@ -258,10 +270,10 @@ def _rewrite_cold_unit(
 def divide_warm_rows(
     context: MoveContext, target: UnitSelection, old_copy: UnitRecord, selected_rows: Stage
 ) -> tuple[Stage, int, int] | None:
-    """Copy a warm unit's selected rows to a table, and the others to a new stage table.
+    """Split a warm time range: copy the selected rows to `selected_rows`, and all other rows to a new staging table.
 
     Returns:
-        That stage table, its row count, and the number of selected rows. None if there are none of those.
+        The new staging table, its row count, and the number of selected rows. None if no selected row was found.
     """
     columns = context.stored_columns()
     split = split_relation(context.stores.warm, warm_relation(context, columns), str(context.unit))
@@ -296,19 +308,19 @@ def _rewrite_warm_unit(
 
 
 def _verify_parts(context: MoveContext, all_rows: Fingerprint, kept_rows: Fingerprint, deleted_rows: Stage) -> None:
-    """Verify that each old row is either in the new copy, or on its way to the trash."""
+    """Verify by checksum that the remaining rows and the deleted rows together equal the rows of the old copy."""
     both_parts = kept_rows + fingerprint_stored_rows(context, identifier(deleted_rows.table))
     require_equal_fingerprints(f"{context.unit} (remaining and deleted rows)", all_rows, both_parts)
 
 
 def fingerprint_stored_rows(context: MoveContext, relation: sql.Composable) -> Fingerprint:
-    """Fingerprint a relation of the warm database that has the stored columns."""
+    """Compute the checksum of a table or subquery in the warm database, over all columns that moved rows have."""
     columns = context.stored_columns()
     return fingerprint_relation(context.stores.warm, relation, context.dataset, columns, str(context.unit))
 
 
 def open_unit_rows(connection: Connection, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> UnitRows:
-    """Build the UnitRows for a unit. `columns` are the columns of the hot table."""
+    """Create the object that runs a delete's SQL on one time range. `columns` are the columns of the hot table."""
     names = [column.name for column in columns]
     return UnitRows(connection, dataset, unit, names, names if dataset.append_only else dataset.key)
 

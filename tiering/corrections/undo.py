@@ -1,7 +1,8 @@
-"""Undo a delete: write its rows from the trash to the hot tier again, where the next merge finds them.
+"""Undo `tiering delete` by inserting the saved rows into the hot tier again.
 
-A key that exists in any tier is left alone. So no row that was written since is lost, the undo does not depend on how
-the unit has moved since, and it can be killed and repeated. A unit returns in all tables of its family at once.
+The next scheduled move takes them back to the tier where their time range is. A key that exists in any tier is left
+alone. Therefore no row that was written after the delete is lost, and an undo can be killed and repeated. Parent and
+child rows of a time range are restored together.
 """
 
 from __future__ import annotations
@@ -47,11 +48,13 @@ _EXPIRES_AGAIN = (
 )
 
 DeleteMoves = dict[tuple[datetime, int], MoveRecord]
-"""The last move of each delete in each unit, by the unit's start and the delete's number."""
+"""The last recorded move of each delete in each time range. The key is the range's start and the delete's number."""
 
 
 def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[UndoableMove]:
-    """List the deletes that can be undone, one entry per unit, or those of the unit at `begin`. Read-only."""
+    """List the deletes that can be undone, with one entry per time range. If `begin` is given, list only that time
+    range.
+    """
     trashed_deletes = _read_trashed_deletes(stores, dataset, begin)
     if not trashed_deletes:
         return []
@@ -111,7 +114,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
 def _read_trashed_deletes(
     stores: Stores, dataset: Dataset, begin: datetime | None
 ) -> list[tuple[TrashRecord, MoveRecord]]:
-    """List the trash of the deletes that were not undone, each with its move."""
+    """List the saved rows of the deletes that have not been undone, each together with the move that deleted them."""
     trash = stores.ledger.trash(dataset.name)
     items = [item for item in trash if item.move_id and has_deleted_rows(item.location) and begin in (None, item.begin)]
     moves = stores.ledger.read_moves([item.move_id for item in items]) if items else []
@@ -119,7 +122,9 @@ def _read_trashed_deletes(
 
 
 def _read_table_identity(stores: Stores, dataset: Dataset) -> str:
-    """Return the identity of a dataset's hot table; empty if there is none."""
+    """Return a string that changes if the application's table is dropped and created again. Empty if there is no
+    table.
+    """
     if dataset.form is not Form.TABLE:
         return ""
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
@@ -140,7 +145,10 @@ def _read_delete_moves(stores: Stores, dataset: Dataset, begin: datetime | None)
 def _find_interrupted_deletes(
     stores: Stores, children: Sequence[Dataset], root_moves: DeleteMoves, begin: datetime | None
 ) -> dict[datetime, int]:
-    """Map each unit's start to the number of the first delete that removed child rows but not their parents."""
+    """Find deletes that were interrupted after removing child rows but before removing their parent rows.
+
+    Return the number of the first such delete in each time range, by the start of the time range.
+    """
     numbers: dict[datetime, int] = {}
     for child in children:
         for item, move in _read_trashed_deletes(stores, child, begin):
@@ -164,11 +172,11 @@ def undo_deletes(
 ) -> list[UndoableMove]:
     """Undo the given deletes, and return their entries with the number of restored rows.
 
-    If an undo fails, the reason is set in the entry's `refusal`.
+    If one undo fails, its entry's `refusal` gives the reason, and the others continue.
 
     Raises:
-        NotReconciled: the stores diverge after a restore or failover.
-        LeaseHeld, HeldError: an erasure is running, or is unfinished.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
+        LeaseHeld, HeldError: An erasure of personal data is running or unfinished.
     """
     read_layout = cache(partial(record_layout, stores, actor=actor))
 
@@ -194,9 +202,9 @@ def undo_deletes(
 
 
 def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
-    """Restore a unit's deleted rows, and return their number.
+    """Restore the deleted rows of one time range, and return their number.
 
-    Locks prevent the cleanup from removing the trash, and a move from changing the unit, in the meantime.
+    Locks prevent the cleanup job from removing the saved rows meanwhile, and a move from changing the time range.
     """
     stores = context.stores
     number = context.record.correction.number
@@ -213,9 +221,9 @@ def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
 
 
 def _lock_family_trash(context: MoveContext, connection: Connection) -> dict[str, TrashedRows]:
-    """Lock and return the trash of one delete in one unit, for each related table, children first.
+    """Lock and return the rows that one delete saved for one time range, for each related table, children first.
 
-    An interrupted delete has no trash for the parent tables that it did not reach.
+    An interrupted delete has saved nothing for the parent tables that it did not reach.
     """
     family: dict[str, TrashedRows] = {}
     begin = context.unit.begin

@@ -1,4 +1,4 @@
-"""Select the moves, deletes and updates that `tiering undo` names, and undo them in order."""
+"""Run `tiering undo`: find the moves, deletes and updates that its options select, and undo them in a safe order."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 ProgressBar = Callable[[str, int], AbstractContextManager[Callable[[int, str], None]]]
-"""Takes a title and a total, and yields a function that advances the bar."""
+"""A function that opens a progress bar. It takes a title and a total, and yields a function that advances the bar."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class UndoSelection:
         return not (self.unit or self.only_expiries or self.since or has_number)
 
     def includes(self, move: UndoableMove) -> bool:
-        """Return whether a move is of the selected kind and time."""
+        """Return whether a move, delete or update passes the filters."""
         if self.only_expiries and move.transition is not Transition.EXPIRE:
             return False
         if self.since and move.moved_at < self.since:
@@ -64,7 +64,7 @@ class UndoSelection:
 
 
 def preview_undo(stores: Stores, selection: UndoSelection, now: datetime) -> list[UndoableMove]:
-    """List the selected moves. Read-only; raises as `undo_selected`."""
+    """List what `tiering undo` would undo, without changing anything. Raises NotFound if there is nothing to undo."""
     moves = _select_moves(stores, selection, now)
     warn_if_diverged(stores)
     return moves
@@ -73,10 +73,11 @@ def preview_undo(stores: Stores, selection: UndoSelection, now: datetime) -> lis
 def undo_selected(
     stores: Stores, selection: UndoSelection, now: datetime, actor: str, reason: str, progress_bar: ProgressBar
 ) -> tuple[list[UndoableMove], int]:
-    """Undo the selected moves. Return their outcomes, and the number of unfinished expiries that were cancelled.
+    """Undo the selected moves, deletes and updates. Return their outcomes, and the number of unfinished expiries
+    cancelled.
 
     Raises:
-        NotFound: the selected unit, delete or update has nothing to undo.
+        NotFound: There is nothing to undo for the selected time range, delete or update.
     """
     try:
         selected_moves = _select_moves(stores, selection, now)
@@ -104,9 +105,9 @@ def undo_selected(
 def _close_undone_work(
     stores: Stores, selection: UndoSelection, actor: str, results: Sequence[UndoableMove] = ()
 ) -> bool:
-    """Close the records of interrupted deletes and updates that are selected and have nothing left to undo.
+    """Stop reporting the selected deletes and updates as unfinished, if they were interrupted and are now fully undone.
 
-    They are then no longer reported as unfinished. Return whether any record was closed.
+    Return whether there was such a delete or update.
     """
     numbers = {selection.delete_number, selection.update_number, *(move.delete or move.update for move in results)}
     numbers.discard(None)
@@ -127,9 +128,9 @@ def _close_undone_work(
 
 
 def _list_standing_numbers(stores: Stores, dataset: Dataset) -> set[int | None]:
-    """Return the numbers of the deletes and updates that have at least one unit not yet undone.
+    """Return the numbers of the deletes and updates that are still in effect in at least one time range.
 
-    A unit counts as undone even if the undo had to skip some of its rows.
+    A time range counts as undone even if the undo had to skip some of its rows.
     """
     numbers: set[int | None] = set()
     for member in dataset.family:
@@ -167,7 +168,9 @@ def _select_moves(stores: Stores, selection: UndoSelection, now: datetime) -> li
 def _select_earlier_moves(
     stores: Stores, dataset: Dataset, selection: UndoSelection, outcomes: Sequence[UndoableMove], now: datetime
 ) -> list[UndoableMove]:
-    """Select the previous move of each unit that was just undone, since only the last move can be undone."""
+    """Select the next older move of each time range whose latest move was just undone. Moves are undone newest
+    first.
+    """
     undone_begins = {move.begin for move in outcomes if not (move.refusal or move.skipped_keys)}
     moves = _latest_per_unit(filter(selection.includes, _list_undoable(stores, dataset, now)))
     return [move for move in moves if move.begin in undone_begins]
@@ -200,12 +203,12 @@ def _undo_round(
 def _list_undoable(
     stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None
 ) -> list[UndoableMove]:
-    """List the last move of each unit, and its deletes and updates."""
+    """List everything that can be undone in a dataset: each time range's last move, and all deletes and updates."""
     moves = [*list_undoable(stores, dataset, now, begin), *list_deletes(stores, dataset, begin)]
     moves += list_updates(stores, dataset, begin)
     return sorted(moves, key=lambda move: (move.begin, move.move_id))
 
 
 def _latest_per_unit(moves: Iterable[UndoableMove]) -> list[UndoableMove]:
-    """Keep the last entry of each unit."""
+    """Keep only the last of the given moves for each time range."""
     return list({move.unit: move for move in moves}.values())

@@ -1,4 +1,4 @@
-"""Record a delete in the ledger until it has finished, so that lifecycle/unfinished.py can report it."""
+"""Keep a record of each running delete, so that `tiering status` can report a delete that stopped halfway."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ def _digest(number: int, identity: str) -> str:
 
 @contextmanager
 def running_delete(stores: Stores, dataset: Dataset, number: int, identity: str) -> Iterator[None]:
-    """Record a delete as open, and show that it is running until the body ends. Does nothing without an `identity`."""
+    """Record that a delete has begun, and hold a lock during the block that shows that it is still running.
+
+    Do nothing if `identity`, the text of the delete's condition, is empty.
+    """
     if not identity:
         yield
         return

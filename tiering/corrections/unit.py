@@ -35,22 +35,25 @@ from tiering.stores.postgres.hypertables.compressed_writes import recompress_aft
 
 
 def deletion_effects_of(dataset: Dataset) -> DeletionEffects:
-    """Return the DeletionEffects implementation for a table or a collection."""
+    """Return the object that deletes from this dataset: `TableDeletion` for a table, or `DocumentDeletion` for a
+    collection.
+    """
     return select_by_kind(dataset, table=TableDeletion(), documents=DocumentDeletion(), files=None)
 
 
 def delete_from_unit(request: CorrectionRequest, target: UnitSelection) -> tuple[int, bool]:
-    """Delete a unit's selected rows, and return (number deleted, is complete).
+    """Delete the selected rows of one time range. Return the number deleted, and whether the work is complete.
 
-    The second value is False if a concurrent move interfered. Rows that have changed or moved meanwhile are kept.
+    The work is incomplete if a concurrent move interfered. Rows that have changed or moved meanwhile are kept.
     """
     return change_unit(request, target, deletion_effects_of(request.dataset))
 
 
 def change_unit(request: CorrectionRequest, target: UnitSelection, effects: RowEffects) -> tuple[int, bool]:
-    """Delete or update a unit's selected rows using `effects`, and return (number changed, is complete).
+    """Delete or update the selected rows of one time range. Return the number changed, and whether the work is
+    complete.
 
-    The second value is False if a concurrent move interfered.
+    The work is incomplete if a concurrent move interfered.
     """
     result = correct_stored_copy(request, target, effects)
     if result is None:
@@ -72,10 +75,12 @@ def _change_and_recompress(context: MoveContext, target: UnitSelection, effects:
 
 
 def _change_hot_rows(context: MoveContext, target: UnitSelection, effects: RowEffects) -> int | None:
-    """Delete the rows that have not changed from the hot tier, while no move of the unit can commit.
+    """Delete or update the selected rows in the hot tier, while no move of their time range can commit.
 
-    An open move has to forget its copy first, in a transaction of its own: the hot store commits before the ledger.
-    Returns how many, or None if the unit has moved.
+    If an unfinished move has already copied the old rows, it is first reset, so that it copies them again. The reset
+    has a transaction of its own, because the hot database commits before Tiering's metadata does.
+
+    Return the number of changed rows, or None if the time range has moved meanwhile.
     """
     stores = context.stores
     while True:

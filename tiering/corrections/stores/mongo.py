@@ -1,4 +1,4 @@
-"""Encode the `_id`s that the application client has read, and decode the documents of a lookup."""
+"""Convert MongoDB `_id`s and documents between Python values and raw BSON, for deletes."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(uuid_representation=UuidRepr
 
 
 def raw_id(value: Any) -> bytes:
-    """Encode an `_id` as `bson.batches.document_keys` returns it."""
+    """Encode a Python `_id` value as the bytes that Tiering uses as a document's key."""
     document = bson.encode({"": value}, codec_options=_CODEC)
     return id_key(document[4:5] + document[6:-1])
 
 
 def decode_documents(data: bytes) -> list[dict[str, Any]]:
-    """Decode a batch of raw documents."""
+    """Decode concatenated BSON documents into dictionaries."""
     return bson.decode_all(data, _CODEC)

@@ -43,9 +43,9 @@ ROWS = "pg_temp.delete_rows"
 
 
 def row_hash(columns: Iterable[str], alias: str, as_text: str = "{}::text") -> str:
-    """Return SQL for a row's 64-character hash, which serves as its key in an append-only table.
+    """Return a SQL expression for the SHA-256 of a whole row. The hash identifies the rows of a table that has no key.
 
-    `as_text` is the SQL that prints the row as Tiering's own sessions do.
+    `as_text` is a SQL template that converts the row to text, independently of the user's time zone and date style.
     """
     values = ", ".join(f"{partitions.quote_name(alias)}.{partitions.quote_name(name)}" for name in sorted(columns))
     row = as_text.format(f"ROW({values})")
@@ -53,9 +53,10 @@ def row_hash(columns: Iterable[str], alias: str, as_text: str = "{}::text") -> s
 
 
 def count_hot_matches(database: Postgres, dataset: Dataset, selection: str, count_max: int, times: TimeSettings) -> int:
-    """Count the hot table's rows for a valid `alias WHERE condition`, up to a maximum, in a transaction of its own.
+    """Count the rows in the application's table that match a condition, stopping at `count_max`.
 
-    Returns 0 if the condition fails on a row, or the table is gone: the search of all tiers explains such an error.
+    `selection` has the form `alias WHERE condition`, and must be valid SQL. Return 0 if the condition fails on a row or
+    the table does not exist, because the later search of all tiers reports such errors better.
     """
     rows = f"SELECT FROM {partitions.regclass(dataset.hot_table)} AS {selection} LIMIT {count_max:d}"
     try:
@@ -71,13 +72,13 @@ def count_hot_matches(database: Postgres, dataset: Dataset, selection: str, coun
 
 @dataclass(frozen=True)
 class UnitRows:
-    """Runs the SQL of a delete or an undo on one unit's rows in one database.
+    """Runs the SQL that deletes or restores the rows of one time range, in one PostgreSQL database.
 
     All statements use the alias `r` for the row being examined.
 
     Attributes:
-        columns: the names of the columns that are kept in the trash.
-        key: those that identify a row: in an append-only table, all that the hot table has.
+        columns: The names of the columns that are saved for an undo.
+        key: The names of the columns that identify a row. For a table without a key, these are all its columns.
     """
 
     connection: Connection
@@ -88,11 +89,11 @@ class UnitRows:
 
     @cached_property
     def hot_table(self) -> str:
-        """The name of the table in which to look for the dataset's hot rows.
+        """The name of the table in which to look for the dataset's hot rows. This is normally the application's table.
 
-        If the application's table was dropped, this is the parent of the sealed partitions, which holds all rows left
-        in that database. For a child dataset it is the table of late rows, because rows in the application's child
-        table are deleted and restored with their parents.
+        If the application's table was dropped, it is Tiering's table of rows that are being moved, which holds all rows
+        left in that database. For a child dataset, it is the table in which child rows wait for their own move. Rows in
+        the application's child table are deleted and restored with their parents instead.
         """
         if self.dataset.parent:
             return partitions.late_partition(self.connection, self.dataset)
@@ -102,7 +103,10 @@ class UnitRows:
         return execute(self.connection, self._format(template, **parts))
 
     def _format(self, template: str, **parts: str | sql.Composable) -> sql.Composed:
-        """Fill in the parts that most statements share. A plain string is a table name."""
+        """Build a statement from a template, supplying common placeholders such as `{hot}` and `{key}`.
+
+        An argument that is a plain string is quoted as a table name.
+        """
         dataset = self.dataset
         is_dated = self.unit.begin < self.unit.end
         shared_parts: dict[str, str | sql.Composable] = {
@@ -134,7 +138,7 @@ class UnitRows:
         return sql.SQL(" AND ").join(sql.SQL("o.{0} = r.{0}").format(sql.Identifier(name)) for name in names)
 
     def selected_condition(self) -> sql.Composed:
-        """Return the condition that a row has one of the keys from `load_keys`."""
+        """Return a SQL condition that is true for rows whose key was loaded with `load_keys`."""
         if self.dataset.append_only:
             return self._format('EXISTS (SELECT FROM {keys} o WHERE left(o."row hash", 64) = {hash})')
         return self._key_in_condition(KEYS)
@@ -148,14 +152,16 @@ class UnitRows:
         return self._format("EXISTS (SELECT FROM {table} o WHERE {within} AND {same})", table=table)
 
     def _hot_key_condition(self) -> sql.Composed:
-        """Return the condition that a hot, late or sealed row has the same key."""
+        """Return a SQL condition that is true if the hot database has a row with the same key as the row `r`."""
         return self._format(
             """EXISTS (SELECT FROM (SELECT {key} FROM {hot} UNION ALL SELECT {key} FROM {sealed}) o
                        WHERE {within} AND {same})"""
         )
 
     def create_keys_table(self) -> None:
-        """Create the temporary table KEYS with the key columns, for `insert_absent`."""
+        """Create an empty temporary table for row keys. `insert_absent` skips the rows whose keys the caller puts
+        there.
+        """
         self._run("DROP TABLE IF EXISTS {keys}")  # that of a child, in the same transaction
         self._run("CREATE TEMP TABLE {keys} ON COMMIT DROP AS SELECT {key} FROM {hot} WITH NO DATA")
 
@@ -164,7 +170,7 @@ class UnitRows:
         return self._format(f"SELECT {values} FROM {{table}} r", table=table)
 
     def load_keys(self, like: str, lines: Iterable[bytes], on_commit: str = "DROP") -> None:
-        """Create KEYS and fill it from lines in COPY's text format."""
+        """Create the temporary table of selected keys, and fill it from lines in PostgreSQL's COPY text format."""
         statement = "CREATE TEMP TABLE {keys} ON COMMIT {action} AS {select} WITH NO DATA"
         self._run(statement, action=sql.SQL(on_commit), select=self._select_keys(like))
         with self.connection.cursor() as cursor:
@@ -195,9 +201,9 @@ class UnitRows:
         return fetch(self.connection, self._format(template, table=table, expression=sql.SQL(expression)))
 
     def have_values(self, lines: Sequence[bytes], expression: str, values: Set[str]) -> bool:
-        """Return whether `expression` evaluates to one of `values` for the newest row of every key in `lines`.
+        """Return whether every given key has a row in the hot database for which `expression` yields one of `values`.
 
-        Return False if a key has no hot, late or sealed row.
+        If a key has several versions, only the newest is evaluated.
         """
         self._load_numbered_keys(lines)
         newest_values: dict[int, str] = {}
@@ -206,7 +212,9 @@ class UnitRows:
         return all(newest_values.get(number) in values for number in range(len(lines)))
 
     def find_needed_keys(self, lines: Sequence[bytes]) -> dict[bytes, str]:
-        """Map each key in `lines` whose hot row is referenced by other rows to the name of the foreign key."""
+        """Find the given rows that other rows refer to through a foreign key. Return the constraint's name for each
+        row's key.
+        """
         if not (self.dataset.table and links.list_links(self.connection, self.dataset)):
             return {}
         self._load_numbered_keys(lines)
@@ -216,7 +224,7 @@ class UnitRows:
         return {lines[numbers[ctid]]: key.name for ctid, key in needed_rows.items()}
 
     def count_hot_children(self, child: Dataset) -> int:
-        """Count the rows in a descendant's own table that belong to a row with one of the KEYS."""
+        """Count the rows of the application's table `child` that belong to the selected parent rows."""
         relations: dict[str, sql.Composable] = {member.name: identifier(member.table) for member in self.dataset.family}
         selected = "(SELECT * FROM {hot} r WHERE {within} AND {chosen})"
         relations[self.dataset.name] = self._format(selected, chosen=self.selected_condition())
@@ -224,18 +232,18 @@ class UnitRows:
         return int(fetch_value(self.connection, sql.SQL("SELECT count(*) FROM {}").format(joins)))
 
     def read_keys(self, table: str | sql.Composable) -> set[bytes]:
-        """Return a table's keys as the lines that `load_keys` takes."""
+        """Return the keys of all rows in a table, each as a line in PostgreSQL's COPY text format."""
         lines = BytesIO()
         with self.connection.cursor() as cursor:
             cursor.copy_expert(self._format("COPY ({select}) TO STDOUT", select=self._select_keys(table)), lines)
         return set(lines.getvalue().splitlines())
 
     def create_rows_table(self) -> None:
-        """Create the temporary table ROWS, with the hot table's columns."""
+        """Create an empty temporary table with the hot table's columns, to collect the rows being changed."""
         self._run("CREATE TEMP TABLE {rows} ON COMMIT DROP AS SELECT {columns} FROM {hot} WITH NO DATA")
 
     def hash_rows(self) -> set[bytes]:
-        """Hash the hot, late and sealed rows that have one of the KEYS."""
+        """Return a hash of each selected row in the hot database, including rows whose move has begun."""
         statement = self._format(
             """SELECT {digest} FROM {hot} r WHERE {within} AND {chosen}
                UNION ALL SELECT {digest} || {seal_mark} FROM {sealed} r WHERE {within} AND {chosen}""",
@@ -244,12 +252,15 @@ class UnitRows:
         return {bytes(digest) for (digest,) in fetch(self.connection, statement)}
 
     def copy_selected_rows(self, relation: sql.Composable, into: str) -> int:
-        """Copy a relation's rows that have one of the KEYS; return how many."""
+        """Copy the selected rows of `relation` to the table `into`, and return their number."""
         statement = "INSERT INTO {into} ({columns}) SELECT {columns} FROM (SELECT * FROM {relation}) r WHERE {chosen}"
         return self._run(statement, relation=relation, into=into, chosen=self.selected_condition())
 
     def trash_visible_rows(self, trash: str) -> int:
-        """Copy the temporary table ROWS to the trash, except rows hidden by a hot version. Return the count."""
+        """Save the collected rows in the table `trash` for an undo, and return their number.
+
+        A row is left out if the hot table has a newer version of it, because readers never saw the older version.
+        """
         if not self.dataset.append_only:
             self._run("DELETE FROM {rows} r WHERE {hidden}", hidden=self._hot_key_condition())
         return self._copy_to_trash(trash)
@@ -264,11 +275,12 @@ class UnitRows:
         return run("INSERT INTO {trash} ({columns}) SELECT {columns} FROM {rows}")
 
     def delete_unchanged(self, digests: Set[bytes], trash: str, children: Mapping[str, UnitRows]) -> int:
-        """Delete the selected hot, late and sealed rows whose hash is still in `digests`.
+        """Delete the selected rows from the hot database, unless they have changed since their hashes `digests` were
+        taken.
 
-        The selected keys are in the temporary table KEYS. Rows that were visible to readers are added to the trash
-        table, and their number is returned. For a topmost parent table, `children` maps each descendant's trash table
-        to its rows, parents first.
+        Rows that readers could see are saved in the table `trash` for an undo, and their number is returned. Child rows
+        are deleted too: `children` maps each child table's own trash table to its rows, with parents before their
+        children.
         """
         self.create_rows_table()
         self._run("CREATE TEMP TABLE delete_digests (digest bytea) ON COMMIT DROP")
@@ -300,10 +312,11 @@ class UnitRows:
         return self._copy_to_trash(trash)
 
     def _take_with_children(self, condition: sql.Composable, children: Mapping[str, UnitRows]) -> None:
-        """Move matching rows from the application's table to ROWS, and their child rows to the trash.
+        """Delete the matching rows from the application's table together with their child rows, saving both for an
+        undo.
 
-        Moving them together avoids triggering foreign key actions. A row is skipped if a writer has locked one of its
-        children. Raises SchemaMismatch if other rows refer to the rows.
+        Deleting them in one statement avoids triggering foreign key actions. A row is skipped if a writer has locked
+        one of its children. Raises SchemaMismatch if other rows refer to the rows.
         """
         connection = self.connection
         root, *members = transfer.read_members(connection, self.dataset, ROWS)
@@ -326,25 +339,25 @@ class UnitRows:
             child._copy_to_trash(trash, taken.holding_table)
 
     def sealed_table(self) -> str | None:
-        """Return the name of the unit's sealed partition, if it has one."""
+        """Return the name of the read-only partition that holds the time range's rows during their move, or None."""
         partition = partitions.find_partition(
             self.connection, self.dataset, partitions.sealed_parent(self.dataset.name), self.unit
         )
         return partition.name if partition else None
 
     def has_hot_rows(self) -> bool:
-        """Return whether the hot table has a row of the unit."""
+        """Return whether the hot table contains any row of this time range."""
         return bool(fetch_value(self.connection, self._format("SELECT EXISTS (SELECT FROM {hot} WHERE {within})")))
 
     def insert_absent(self, trash: str, sources: Mapping[str, str], defaults: Mapping[str, str | None]) -> int:
-        """Insert the rows of a trash table back into the hot table, and return their number.
+        """Insert deleted rows from the table `trash` back into the hot table, and return their number.
 
-        A row is skipped if its key is in the temporary table KEYS or already in the hot table.
-
-        `sources` and `defaults` are as for `late_rows.return_rows`. Triggers that could change the rows do not fire.
+        A row is skipped if its key is already in the hot table, or in the temporary table of `create_keys_table`.
+        `sources` maps each column to its name in `trash`, and `defaults` has the values for columns that were added
+        since. Triggers that could change the rows do not fire.
 
         Raises:
-            PermanentError: a row conflicts with one that has another key.
+            PermanentError: A row violates a unique or exclusion constraint because of a row with another key.
         """
         generated_kinds = partitions.generated_kinds(self.connection, partitions.hot_parent(self.dataset))
         values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in defaults.items()}

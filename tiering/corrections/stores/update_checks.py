@@ -1,4 +1,7 @@
-"""Decide from the catalog whether an UPDATE has the same effect on moved rows as it would have in the table."""
+"""Check in PostgreSQL's catalog that an UPDATE can be applied to moved rows with the same effect as in the table.
+
+`tiering update` refuses statements for which that is not so, for example those that call `now()`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ from tiering.stores.postgres.rows.constraints import outgoing_keys
 from tiering.stores.postgres.time_settings import database_times, may_differ_in_psql, use_times
 
 NEW_ROW = "new row"
-"""The alias of a row with its new values, in `RowChange.violation_sql`."""
+"""The SQL alias for a row with its new values, used in the conditions that test constraints."""
 
 _OBSTACLES = f"""{TREE}, changed AS (SELECT attrelid, attnum FROM pg_attribute
                                      WHERE attrelid IN (TABLE tree) AND attname = ANY(%(names)s::name[]))
@@ -81,16 +84,18 @@ _UNREADABLE_RELATIONS = """
 
 @dataclass(frozen=True, slots=True)
 class RowChange:
-    """An UPDATE that can be applied to rows outside their table. In its SQL, the row's alias is the dataset's name.
+    """An UPDATE in a form that can be applied to rows outside their table. Its SQL uses the dataset's name as the
+    alias.
 
     Attributes:
-        expressions: column name → its new value.
-        generated: the same for the generated columns that depend on those, in terms of the new values.
-        columns: all columns that are set or generated.
-        violations: cause → the condition on NEW_ROW under which the table would refuse it.
-        limited_types: column name → its type, or that of its domain, if that limits its length.
-        trigger_names: the triggers and rules that must not run for the hot rows.
-        times: the settings for `expressions` and `condition`. The constraints always get the database's.
+        expressions: The SQL expression for the new value of each column that the user sets.
+        generated: The expression of each generated column that depends on those columns.
+        columns: All columns that are set or generated.
+        violations: For each constraint's description, a SQL condition that is true if the updated row violates it.
+        limited_types: The type of each column whose length is limited, such as `varchar(10)`.
+        trigger_names: The triggers and rules that must not run when hot rows are updated.
+        times: The time zone and date style for `expressions` and `condition`. Constraints always use the database's
+            own.
     """
 
     expressions: Mapping[str, str]
@@ -104,7 +109,7 @@ class RowChange:
 
     @property
     def violation_sql(self) -> str:
-        """SQL for the position of the first of `violations` that applies, or else NULL."""
+        """A SQL expression that yields the index of the first constraint that the updated row violates, or NULL."""
         # The first test is never true. It makes PostgreSQL compute every new value, and so raise their errors.
         names = ", ".join(quote_name(column.name) for column in self.columns)
         tests = [f"WHEN {test} THEN {position}" for position, test in enumerate(self.violations.values())]
@@ -119,14 +124,15 @@ def plan_change(
     condition: str,
     choice: TriggerChoice | None,
 ) -> RowChange:
-    """Build the RowChange for an UPDATE, including the generated columns and constraints that it affects.
+    """Describe an UPDATE of a table completely, including the generated columns and constraints that it affects.
 
-    Columns that the chosen triggers would set are added too. Pass `choice=None` for a change that affects no hot row;
-    triggers are then not inspected.
+    If `choice` asks to fire a trigger that sets a timestamp, that column is added too. Pass `choice=None` if no hot row
+    will change, in which case triggers are not inspected.
 
     Raises:
-        BadArgument: a column does not exist, or must not change.
-        Unsupported: the table has something whose effect on moved rows cannot be reproduced.
+        BadArgument: A column does not exist, or must not change.
+        Unsupported: The table has a feature whose effect on moved rows cannot be reproduced, such as row-level
+            security.
     """
     table = dataset.hot_table
     computed_names = {name for (name,) in fetch(connection, _COMPUTED_COLUMNS, (regclass(table),))}
@@ -162,7 +168,7 @@ def plan_change(
 
 
 def _stamp_expressions(connection: Connection, live: Sequence[Column], names: Collection[str]) -> dict[str, str]:
-    """Return the present time as a constant for each column, because a plain UPDATE gives every row the same time."""
+    """Return the current time as a SQL constant for each named column, so that every updated row gets the same time."""
     # The owner's trigger would run in the database's time zone, even if this installation keeps UTC.
     with database_times(connection):
         [(instant, local_time)] = fetch(connection, "SELECT to_json(now()), to_json(localtimestamp)")
@@ -223,10 +229,10 @@ def _list_violations(connection: Connection, dataset: Dataset, columns: Sequence
 def without_sensitive_checks(
     connection: Connection, dataset: Dataset, change: RowChange, settings: SqlSettings
 ) -> RowChange:
-    """Return the change without the constraints that cannot be tested in the same statement as the new values.
+    """Return the update without those constraint tests whose result depends on the time zone or date style.
 
-    This happens only in an installation that still evaluates SQL in UTC. The omitted constraints are still checked
-    before each unit is changed.
+    This matters only in an installation that still evaluates the user's SQL in UTC, because one statement cannot use
+    two time zones. The omitted constraints are still checked before each time range is changed.
     """
     rows = f"{regclass(dataset.hot_table)} {quote_name(NEW_ROW)}"
     violations = {}

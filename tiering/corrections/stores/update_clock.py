@@ -1,4 +1,7 @@
-"""Find the literals of an UPDATE that read the clock, such as 'now' and 'today'. Functions join the transaction.
+"""Find the literals in an UPDATE that read the clock, such as 'now' and 'today'.
+
+Such a literal would have a different value in each of the update's transactions. The functions run in the caller's
+transaction.
 
 Whether a literal does so depends on its type, which PostgreSQL takes from the context: 'today' is a date if it is
 assigned to a date column, and a word if it is compared with text. So the server is asked. It decodes each literal, and
@@ -52,7 +55,7 @@ _IS_TIME_TYPE = """
 
 
 def has_clock_literal(connection: Connection, statement: str) -> bool:
-    """Return whether a valid statement has a literal that PostgreSQL reads as the current time, or as a day near it."""
+    """Return whether a SQL statement contains a literal such as 'now' or 'today' that PostgreSQL reads as a time."""
     for literal in _find_literals(statement):
         text = literal[0]
         if not (_CLOCK_WORD.search(text) or "'" in text[:-1].partition("'")[2] or text[0] in "eEuU"):

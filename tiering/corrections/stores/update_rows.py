@@ -1,11 +1,11 @@
 """Run the SQL of `tiering update` in the hot database, within the caller's transaction.
 
-Rows from every tier are loaded into the temporary table ROWS, where PostgreSQL computes their new values. They are then
-copied to the unit's trash table, which therefore shows exactly which rows are done.
+The selected rows of every tier are loaded into a temporary table, where PostgreSQL computes their new values. They are
+then saved in the *trash table* of their time range, which serves for an undo and shows exactly which rows are done.
 
-For each changed row, the trash stores the new row, the old values, and the id of the move whose commit applies the
-change. The id is 0 if the row changes in the same transaction. If an undo has to skip some rows of a unit, the restored
-rows get the id -1, so that only the skipped rows still count as changed.
+For each changed row, the trash table stores the new row, the old values, and the id of the move whose commit applies
+the change. The id is 0 if the row changes in the same transaction. If an undo has to skip some rows of a time range,
+the restored rows get the id -1, so that only the skipped rows still count as changed.
 """
 
 from __future__ import annotations
@@ -39,15 +39,16 @@ _CORRECT_HINT = (
 
 
 def old_column(column: Column) -> str:
-    """Return the name under which the trash has a column's old values."""
+    """Return the name of the column in which an update saves the old values of `column` for an undo."""
     return f"tiering old {column.field_id}"
 
 
 @dataclass(frozen=True)
 class UpdateTrash(UnitRows):
-    """Updates the rows of one unit, and records their old and new values in the table `trash`.
+    """Updates the rows of one time range, and saves their old and new values in the table named by `trash`.
 
-    A recorded change has taken effect if its move id is in `committed_ids`: 0, or the id of a committed rewrite.
+    A saved change has taken effect only if its move id is in `committed_ids`. That list contains 0, for hot rows, and
+    the ids of the committed rewrites.
     """
 
     trash: str
@@ -60,16 +61,18 @@ class UpdateTrash(UnitRows):
         return self._format(template, trash=self.trash, ids=sql.Literal(list(self.committed_ids)))
 
     def drop_done_keys(self) -> None:
-        """Remove the rows that have been changed from KEYS."""
+        """Remove the rows that this update has already changed from the selection, so that no row is updated twice."""
         self._run("DELETE FROM {keys} r WHERE {is_done}", is_done=self._done_condition())
 
     def has_stored_keys(self) -> bool:
-        """Return whether any key in KEYS lacks a hot, late or sealed row, and so must be sought among moved rows."""
+        """Return whether any selected key has no row in the hot database, and so must be looked for in the warm or cold
+        tier.
+        """
         statement = "SELECT EXISTS (SELECT FROM {keys} r WHERE NOT {is_hot})"
         return bool(fetch_value(self.connection, self._format(statement, is_hot=self._hot_key_condition())))
 
     def has_hidden_rows(self, move_id: int) -> bool:
-        """Return whether the hot tier has got a newer version of a row that a move changes."""
+        """Return whether the application has written a newer version of any row that the move `move_id` is updating."""
         if not partitions.relation_exists(self.connection, self.trash):
             return False
         template = f"SELECT EXISTS (SELECT FROM {{trash}} r WHERE {MOVE_COLUMN} = {{id}} AND {{is_hot}})"
@@ -77,7 +80,9 @@ class UpdateTrash(UnitRows):
         return bool(fetch_value(self.connection, statement))
 
     def update_hot_rows(self, change: RowChange) -> int:
-        """Update the hot, late and sealed rows that have one of the KEYS; return how many."""
+        """Update the selected rows in the hot database, including rows whose move has begun, and return their
+        number.
+        """
         count = 0
         self._create_rows_with_old_values(change)
         late_guard.bypass_guard(self.connection)
@@ -127,9 +132,10 @@ class UpdateTrash(UnitRows):
     def update_stored_rows(
         self, change: RowChange, source: Connection, rows: sql.Composable, live: Sequence[Column], move_id: int
     ) -> int:
-        """Compute new values for rows read from the warm database, and return the number of changed rows.
+        """Compute the new values for moved rows that are read from `source`, and return the number of changed rows.
 
-        The results are recorded in the trash, and kept in ROWS for `copy_with_new_values`.
+        The old and new values are saved for an undo. The new rows also stay in a temporary table for
+        `copy_with_new_values`.
         """
         self._create_rows_with_old_values(change)
         stream_table(source, rows, self.connection, identifier(ROWS), live)
@@ -150,9 +156,10 @@ class UpdateTrash(UnitRows):
         self._run(create, old=sql.SQL(", ").join(old_values))
 
     def _change_rows(self, change: RowChange, move_id: int) -> int:
-        """Apply the change to the matching rows in ROWS, copy them to the trash, and return their number.
+        """Update the rows in the temporary table, check the constraints, and save the old and new values for an undo.
 
-        Rows that do not satisfy the condition are removed from ROWS.
+        Rows that do not satisfy the condition are first removed from the temporary table. Return the number of updated
+        rows.
         """
         alias = quote_name(self.dataset.name)
         old_values = {old_column(column): quote_name(column.name) for column in change.columns}
@@ -179,7 +186,7 @@ class UpdateTrash(UnitRows):
         return count
 
     def fingerprint_difference(self, change: RowChange, compared: Sequence[Column]) -> Fingerprint:
-        """Return by how much the new values in ROWS change a fingerprint of these columns."""
+        """Return the difference that the new values make to the table's checksum, for the columns in `compared`."""
         values = [quote_name(name) for name in self.key]
         values += [f"{quote_name(old_column(c))}::{c.pg_type} AS {quote_name(c.name)}" for c in change.columns]
         old_rows = sql.SQL(f"(SELECT {', '.join(values)} FROM {ROWS}) old_rows")
@@ -189,7 +196,7 @@ class UpdateTrash(UnitRows):
     def copy_with_new_values(
         self, warm: Connection, rows: sql.Composable, stage: str, stored: Sequence[Column], changed: Sequence[Column]
     ) -> int:
-        """Copy warm rows to a staging table, replacing the changed columns with the new values from ROWS."""
+        """Copy `rows` to a staging table in the warm database, replacing the changed columns with their new values."""
         columns = [column for column in stored if column.name in self.key] + list(changed)
         create = "CREATE TEMP TABLE {table} ON COMMIT DROP AS SELECT {names} FROM {stage} WITH NO DATA"
         names = [column.name for column in columns]
@@ -210,7 +217,11 @@ class UpdateTrash(UnitRows):
         return execute(warm, insert)
 
     def read_pending_keys(self, keys: Iterable[bytes], trashes: Iterable[UpdateTrash]) -> set[bytes]:
-        """Return the keys that no table in `trashes` records as changed, whichever unit the row was in then."""
+        """Return the keys of the rows that have not been updated yet, according to the records in `trashes`.
+
+        The records of every time range count, because the application may have changed a row's time since it was
+        updated.
+        """
         names = self.key
         # If the table's own key lacks the time, a row stays the same row when the application changes its time.
         if self.dataset.table_key and partitions.unique_key_covers(
@@ -229,20 +240,25 @@ class UpdateTrash(UnitRows):
         return self.read_keys(KEYS)
 
     def read_recorded_keys(self, names: Sequence[str]) -> set[bytes]:
-        """Return the keys of the rows that were changed. `names` are the key's columns in the trash."""
+        """Return the keys of the rows that the update has changed. `names` are the key columns' names in the saved
+        rows.
+        """
         template = f"(SELECT {{names}} FROM {{trash}} WHERE {MOVE_COLUMN} = ANY({{ids}}))"
         aliases = [sql.SQL("{} AS {}").format(*map(sql.Identifier, pair)) for pair in zip(names, self.key, strict=True)]
         ids = sql.Literal(list(self.committed_ids))
         return self.read_keys(self._format(template, names=sql.SQL(", ").join(aliases), trash=self.trash, ids=ids))
 
     def mark_restored(self, keys: Iterable[bytes], names: Sequence[str]) -> None:
-        """Record that these rows have their old values again. `names` are the key's columns in the trash."""
+        """Record that an undo has restored these rows. `names` are the key columns' names in the saved rows."""
         self.load_keys(self.hot_table, keys)
         update = f"UPDATE {{trash}} o SET {MOVE_COLUMN} = -1 FROM {{keys}} r WHERE ({{old}}) = ({{new}})"
         self._run(update, trash=self.trash, old=column_list(names, "o"), new=column_list(self.key, "r"))
 
     def describe_recorded_keys(self, names: Sequence[str]) -> list[dict[str, str]]:
-        """Return the keys of the rows that count as changed, as text by column. `names` are as for `mark_restored`."""
+        """Return the key of each row that is still updated, as a dictionary from column name to text, for display.
+
+        `names` are the key columns' names in the saved rows.
+        """
         texts = ", ".join(f"{quote_name(name)}::text" for name in names)
         template = f"SELECT {{texts}} FROM {{trash}} r WHERE {MOVE_COLUMN} = ANY({{ids}}) ORDER BY {{names}}"
         ids = sql.Literal(list(self.committed_ids))
@@ -250,17 +266,20 @@ class UpdateTrash(UnitRows):
         return [dict(zip(self.key, row, strict=True)) for row in fetch(self.connection, select)]
 
     def restored_sql(self, live: Sequence[Column], sources: Mapping[str, str], names: Sequence[str]) -> str:
-        """Return the condition that a recorded row has its old values in some columns. Arguments as `replay_sql`."""
+        """Return a SQL condition that is true for updated rows whose columns `names` have their old values again.
+
+        `sources` maps the table's column names to their names in the saved rows.
+        """
         compared = [column for column in live if column.name in names]
         return self.replay_sql(compared, sources, (), is_backwards=False)[1]
 
     def replay_sql(
         self, live: Sequence[Column], sources: Mapping[str, str], names: Sequence[str], *, is_backwards: bool
     ) -> tuple[dict[str, str], str]:
-        """Return the SET expressions and WHERE condition that repeat the recorded update, or undo it if `is_backwards`.
+        """Return the SET expressions and WHERE condition that repeat a saved update, or that undo it if `is_backwards`.
 
-        A row is changed only if it equals its recorded version in every column. `sources` maps the table's columns to
-        the trash table's columns, and `names` are the columns to set.
+        A row is changed only if it equals its saved version in every column. `sources` maps the table's column names to
+        their names in the saved rows, and `names` are the columns to set.
         """
         alias = quote_name(self.dataset.name)
         trash_names = {name for name, _, _ in partitions.described_columns(self.connection, self.trash)}

@@ -1,9 +1,10 @@
-"""Apply `--fire` and `--suppress` to the triggers and rules that an UPDATE would fire.
+"""Decide what `tiering update` does about the table's triggers and rules, according to `--fire` and `--suppress`.
+
+No trigger runs during an update, because moved rows are no longer in the table that has the trigger. One kind of
+trigger can be imitated: a trigger that only sets a column such as `updated_at` to the current time. The update then
+sets that column itself, in every tier, and saves its old values for an undo.
 
 The functions run in the caller's transaction.
-
-No trigger runs during an update, because a moved row is in no table that has one. A trigger that only sets a column to
-the current time can still "fire": the update sets that column itself, in every tier, so the trash has its old values.
 """
 
 from __future__ import annotations
@@ -55,7 +56,9 @@ _ONLY_MOVING_CLAUSE = r"WHEN \(\(current_setting\('tiering\.moving'::text, true\
 
 @dataclass(frozen=True, slots=True)
 class TriggerChoice:
-    """The trigger names given to `--fire` and `--suppress`. ALL_TRIGGERS stands for every unlisted trigger."""
+    """The trigger names that the user passed to `--fire` and `--suppress`. `ALL_TRIGGERS` stands for all other
+    triggers.
+    """
 
     fire: tuple[str, ...] = ()
     suppress: tuple[str, ...] = ()
@@ -66,8 +69,9 @@ class UpdateTrigger:
     """A trigger or rule that an UPDATE would fire on a table or on one of its partitions.
 
     Attributes:
-        skips_moves: it has the `tiering.moving` clause, so a setting keeps it from firing.
-        stamped_column: the column that it sets to the current time, if it does nothing else.
+        skips_moves: Whether the trigger has a WHEN clause that lets Tiering turn it off with the setting
+            `tiering.moving`.
+        stamped_column: The column that the trigger sets to the current time, if that is all it does.
     """
 
     relation: str
@@ -95,11 +99,11 @@ def list_triggers(connection: Connection, table: str, names: Collection[str]) ->
 
 
 def choose_stamped_columns(dataset: Dataset, triggers: Sequence[UpdateTrigger], choice: TriggerChoice) -> list[str]:
-    """Return the columns that the update has to set to the current time, in place of the triggers that are to fire.
+    """Return the columns that the update must set to the current time, to imitate the triggers named in `--fire`.
 
     Raises:
-        BadArgument: the choice contradicts itself.
-        Unsupported: the choice omits a trigger, or asks for what is not possible.
+        BadArgument: A trigger is named in both `--fire` and `--suppress`.
+        Unsupported: A trigger is named in neither option, or cannot be imitated.
     """
     for name in sorted({*choice.fire} & {*choice.suppress}):
         raise errors.BadArgument(
@@ -142,7 +146,9 @@ def describe_plain_update(dataset: Dataset) -> str:
 
 
 def require_suppressible(dataset: Dataset, triggers: Sequence[UpdateTrigger]) -> None:
-    """Raise Unsupported unless `suppress_triggers` can keep all of these from firing."""
+    """Raise Unsupported if Tiering has no way to keep one of these triggers from firing, for example for lack of
+    privileges.
+    """
     for trigger in triggers:
         if not (trigger.skips_moves or trigger.may_disable):
             cause = f"Tiering's role cannot disable the {trigger.kind} {trigger.name} on {trigger.relation}"
@@ -157,9 +163,10 @@ def require_suppressible(dataset: Dataset, triggers: Sequence[UpdateTrigger]) ->
 def suppress_triggers(
     connection: Connection, dataset: Dataset, unit: Unit, names: Collection[str], chosen_names: Collection[str]
 ) -> Iterator[None]:
-    """Keep the chosen triggers from firing for an UPDATE of these columns in a unit's rows.
+    """Disable the chosen triggers within the block, while the columns `names` of one time range's rows are updated.
 
-    No other session sees a trigger disabled, but writers of its table wait for the commit. After an error, roll back.
+    Other sessions never see the triggers disabled, but their writes to the table wait for the commit. After an error,
+    the caller must roll back.
     """
     if not chosen_names:
         yield

@@ -1,4 +1,7 @@
-"""Tell whether a row that is in no store would be past its tenant's retention. Read-only."""
+"""Check whether a missing row would have expired under its tenant's retention period.
+
+`tiering repair` uses this to avoid restoring rows that were deleted on purpose.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ from tiering.stores.opening import Stores
 
 
 def read_tenant_due_test(stores: Stores, dataset: Dataset, now: datetime) -> Callable[[str, datetime], bool]:
-    """Return a function `is_due(tenant, time)` that tells whether such a row is past its tenant's retention.
+    """Return a function `is_due(tenant, time)` that says whether a row of that tenant and time is past its retention.
 
-    The tenant is passed as text. Raises PermanentError if the tenant lookup is unusable.
+    The tenant is passed as text. Raises PermanentError if the table that lists the tenants cannot be used.
     """
     assert dataset.tenant_retention is not None
     residences, newest = survey_dataset(stores, dataset, is_routine=True)

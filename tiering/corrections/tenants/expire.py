@@ -1,8 +1,10 @@
-"""Expire the rows that are past their tenant's retention, as one delete. Can be killed at any time, and run again.
+"""Delete the rows that are past their tenant's retention period. A run can be killed at any time and started again.
 
-All units are searched before any is changed, because the total decides how long the trash is kept. A unit enters the
-index only when nothing is due in it, or all that was has been deleted, so no crash, race or undo makes a later run skip
-due rows. A due unit is searched twice: for the counts of its tenants, and for the keys.
+All time ranges are searched before any is changed, because the total number of rows decides how long they are kept for
+an undo. A time range with expired rows is searched twice: once to count each tenant's rows, and once for their keys.
+
+An index lets later runs skip time ranges. A time range enters the index only when it has no expired rows left, so a
+crash, a race or an undo never makes a later run overlook expired rows.
 """
 
 from __future__ import annotations
@@ -46,9 +48,13 @@ _INDEXES = "tenant indexes, version 1"
 def expire_tenants(
     stores: Stores, name: str, now: datetime, moved_at: datetime, actor: str, *, dry_run: bool = False
 ) -> TenantExpiry:
-    """Apply a dataset's `tenant_retention` at `now`. The undo window counts from `moved_at`.
+    """Delete the rows of dataset `name` that are past their tenant's retention period at the time `now`.
 
-    A bad lookup, or a unit that fails, is among the result's problems. Raises StoreUnavailable.
+    The deleted rows can be restored for the policy's undo window, counted from `moved_at`. An unusable list of tenants,
+    or a failure in one time range, is reported in the result instead of being raised.
+
+    Raises:
+        StoreUnavailable: A database or S3 cannot be reached.
     """
     dataset = lifecycle.require_dataset(stores, name)
     assert dataset.tenant_retention is not None
@@ -92,9 +98,9 @@ def _read_index(stores: Stores, name: str, column: str) -> TenantIndex:
 
 @dataclass
 class _ExpiryRun:
-    """One run of the per-tenant expiry on a dataset.
+    """One run that deletes a dataset's rows according to each tenant's retention period.
 
-    Ages are measured up to the time `reference`, as they are when whole units expire.
+    The age of a row is measured up to the time `reference`, as it is for the retention of the whole dataset.
     """
 
     stores: Stores
@@ -108,9 +114,11 @@ class _ExpiryRun:
     result: TenantExpiry
     due_tenants: set[str] = field(default_factory=set)
     needed_counts: Counter[str] = field(default_factory=Counter)
-    """By unit, the due rows that stay because other rows refer to them."""
+    """For each time range, the number of expired rows that are kept because other rows refer to them."""
     postponed: list[tuple[plan.DueUnit, Span, KeysByUnit]] = field(default_factory=list)
-    """The referenced rows that get a second try, because the rows that refer to them may be due as well."""
+    """Expired rows that other rows refer to. They are tried again at the end, when the referring rows may be gone
+    too.
+    """
     postponed_count: int = 0
 
     def run(self, residences: list[Residence]) -> None:
@@ -146,7 +154,9 @@ class _ExpiryRun:
             self._save_index(reason if is_unfinished else "")
 
     def _index_expired_units(self, due_units: list[plan.DueUnit], searched: list[Residence]) -> None:
-        """Mark units from which exactly the expired rows were deleted, so that the next run need not search them."""
+        """Remember the time ranges from which all expired rows were deleted, so that the next run need not search
+        them.
+        """
         residences, _ = lifecycle.survey_dataset(self.stores, self.dataset, is_routine=True)
         old_homes = {residence.unit.begin: residence for residence in searched}
         homes = {residence.unit.begin: residence for residence in residences}
@@ -183,10 +193,10 @@ class _ExpiryRun:
     def _search_units(
         self, residences: list[Residence], cutoffs: plan.TenantCutoffs, last_cutoffs: plan.TenantCutoffs
     ) -> list[plan.DueUnit]:
-        """Return the units that contain rows past their tenant's retention.
+        """Return the time ranges that contain rows past their tenant's retention period.
 
-        Only units that are old enough, and that the tenant index cannot rule out, are read. Units without such rows are
-        added to the index.
+        A time range is read only if it is old enough and the index of earlier searches cannot rule it out. Time ranges
+        without expired rows are added to that index.
         """
         expired_until = plan.dataset_cutoff(self.dataset, self.reference)
         residences = [home for home in residences if home.tier is not Tier.EXPIRED and home.unit.end > expired_until]
@@ -218,9 +228,10 @@ class _ExpiryRun:
         return due_units
 
     def _require_readable(self, unit: Unit) -> None:
-        """Raise InDeepArchive if files of the unit or of its child tables must be restored first.
+        """Raise InDeepArchive if a Parquet file of this time range, or of its child tables, is in S3 Deep Archive.
 
-        All restores are requested together. Otherwise the first restored copy could expire before the last is ready.
+        The restores of all these files are requested together. Otherwise the first restored copy could expire before
+        the last one is ready.
         """
         records = [self.stores.ledger.unit(member.name, unit.begin) for member in self.dataset.family]
         archived = [record for record in records if record and is_deep_archived(record)]
@@ -268,9 +279,9 @@ class _ExpiryRun:
             )
 
     def _is_trash_full(self) -> bool:
-        """Return whether the dataset's deleted rows have used up the disk budget.
+        """Return whether the deleted rows that are kept for an undo have used up the configured disk budget.
 
-        Rows deleted from the lake are kept in the hot database, which a backlog could fill.
+        Rows deleted from S3 are kept in the hot database, whose disk a large backlog could fill.
         """
         budget_bytes = self.stores.policies.budget.disk_bytes
         if not budget_bytes:

@@ -1,6 +1,6 @@
-"""Decide which tenants' rows are due (past their retention), and which units must be searched for them.
+"""Decide which tenants have rows past their retention period, and which time ranges must be searched for those rows.
 
-A tenant is known by the hash of its value's text, so no value reaches a statement, a log or the ledger.
+A tenant is identified by a hash of its ID, so that the ID never appears in a SQL statement, a log or Tiering's tables.
 """
 
 from __future__ import annotations
@@ -24,23 +24,25 @@ HASH_LENGTH = 24
 
 SMALL_HOT_ROWS_MAX = 20_000
 HOT_SEARCH_INTERVAL = timedelta(days=8)
-"""How often a large hot tier is searched again. A small hot tier is searched in every run.
+"""How often a large hot table is searched again for expired rows. A small hot table is searched in every run.
 
-Only a search can detect a backdated write to a hot unit.
+Only a new search can find a row that the application has inserted with an old time.
 """
 
 PIECE_ROWS = 5_000_000
 PIECE_DUE_ROWS = 1_000_000
-"""The most expired rows per delete. Keys are held in memory, so larger units are split by time."""
+"""The maximum number of expired rows per delete. Their keys are held in memory, so larger sets are split by time."""
 
 
 @dataclass(frozen=True, slots=True)
 class TenantCutoffs:
-    """When each tenant's rows are due.
+    """For each tenant, the time before which its rows have expired.
 
     Attributes:
-        ends: by tenant, the latest end of a unit in which it is due. Only tenants with a shorter retention have one.
-        invalid_count, longer_count: lookup rows that have no valid retention, or a longer one than the dataset's.
+        ends: The cutoff of each tenant whose retention is shorter than the dataset's. Time ranges that end by then
+            expire.
+        invalid_count: The number of rows in the table of tenants that have no valid retention.
+        longer_count: The number of rows there whose retention is longer than the dataset's.
     """
 
     ends: Mapping[str, datetime]
@@ -48,16 +50,17 @@ class TenantCutoffs:
     longer_count: int
 
     def select_due(self, tenants: Iterable[str], end: datetime) -> list[str]:
-        """Return the tenants whose retention has passed for a unit that ends at `end`."""
+        """Return the tenants whose rows have expired in a time range that ends at `end`."""
         return [tenant for tenant in tenants if end <= self.ends.get(tenant, EARLIEST)]
 
 
 @dataclass(frozen=True, slots=True)
 class DueUnit:
-    """A unit with rows to delete.
+    """A time range that contains rows past their tenant's retention period.
 
     Attributes:
-        sudden_count: the rows that are due because of a new plan or a late arrival, not because time has passed.
+        sudden_count: The number of rows that expire because a tenant's retention was shortened or because they arrived
+            late, and not because time has passed.
     """
 
     unit: Unit
@@ -67,19 +70,19 @@ class DueUnit:
     has_late_rows: bool = False
 
     def split(self) -> list[tuple[datetime, datetime]]:
-        """Divide the unit into the time ranges of its deletes."""
+        """Split the time range into equal parts that are each small enough for one delete."""
         count = ceil(max(self.row_count / PIECE_ROWS, self.due_count / PIECE_DUE_ROWS))
         length = self.unit.end - self.unit.begin
         return list(pairwise(self.unit.begin + length * number // count for number in range(count + 1)))
 
 
 def hash_tenant(value: str) -> str:
-    """Hash a value of the tenant column, as search.py does in SQL."""
+    """Return the hash that identifies a tenant ID. search.py computes the same hash in SQL."""
     return sha256(value.encode()).hexdigest()[:HASH_LENGTH]
 
 
 def dataset_cutoff(dataset: Dataset, reference: datetime) -> datetime:
-    """Return the cutoff of the dataset's own retention: units that end by then expire entirely."""
+    """Return the time before which all rows of the dataset expire, whichever tenant they belong to."""
     return subtract_span(reference, dataset.policy.retention) if dataset.policy.retention else EARLIEST
 
 
@@ -119,7 +122,9 @@ def find_cutoffs(dataset: Dataset, plans: Iterable[tuple[str, str | None]], refe
 
 
 def list_versions(residences: Sequence[Residence], now: datetime) -> dict[datetime, str]:
-    """Map each unit's start to a version string, which changes whenever the unit may have gained rows."""
+    """Return a version string for each time range, by its start. The string changes whenever rows may have been
+    added.
+    """
     hot_count = sum(residence.row_count for residence in residences if residence.tier is Tier.HOT)
     versions = {}
     for residence in residences:
@@ -137,7 +142,7 @@ def list_versions(residences: Sequence[Residence], now: datetime) -> dict[dateti
 def forget_stale_units(
     index: TenantIndex, units: Sequence[Unit], versions: Mapping[datetime, str], cutoffs: TenantCutoffs
 ) -> None:
-    """Take those units out of the index that have changed, or in which a tenant may have come due."""
+    """Remove time ranges from the index of earlier searches if they have changed, or may now contain expired rows."""
     unit_ends = [EARLIEST, *sorted(unit.end for unit in units)]
     due_ranges = set()
     for tenant, (begin, end) in list(index.ranges.items()):
@@ -157,7 +162,9 @@ def forget_stale_units(
 
 
 def has_only_lost_rows(before: Residence, after: Residence, due: DueUnit) -> bool:
-    """Return whether the only change to a moved unit since its search is the deletion of its expired rows."""
+    """Return whether the only change to a moved time range since it was searched is the deletion of its expired
+    rows.
+    """
     if Tier.HOT in (before.tier, after.tier) or before.late_count or after.late_count:
         return False
     was_merged = after.unit.generation > before.unit.generation + len(due.split())
@@ -165,16 +172,16 @@ def has_only_lost_rows(before: Residence, after: Residence, due: DueUnit) -> boo
 
 
 def index_tenants(index: TenantIndex, unit: Unit, tenants: Iterable[str]) -> None:
-    """Record that tenants have rows in a unit."""
+    """Record in the index that these tenants have rows in the time range `unit`."""
     for tenant in tenants:
         begin, end = index.ranges.get(tenant, (unit.begin, unit.end))
         index.ranges[tenant] = min(begin, unit.begin), max(end, unit.end)
 
 
 def explain_wait(dataset: Dataset, residence: Residence) -> str | None:
-    """Return why tenants' rows cannot expire from a unit yet, such as a legal hold, or None.
+    """Return why no tenant's rows may be deleted from a time range yet, such as a legal hold. Return None if they may.
 
-    The same reasons would prevent the expiry of the whole unit.
+    The same reasons would also prevent the whole time range from expiring.
     """
     if residence.hold:
         return f"under legal hold: {residence.hold}"

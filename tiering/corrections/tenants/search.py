@@ -1,4 +1,4 @@
-"""Read the plans of tenants, and find their rows in all tiers. Read-only."""
+"""Read each tenant's retention period, and find the tenants' rows in all storage tiers. Nothing is changed."""
 
 from __future__ import annotations
 
@@ -54,7 +54,9 @@ def identify_column(stores: Stores, dataset: Dataset, name: str) -> str:
 
 
 def require_searchable(stores: Stores, dataset: Dataset) -> None:
-    """Raise SchemaMismatch if a table would be scanned whole for each of its units."""
+    """Raise SchemaMismatch if a large table has no index on its time column, so that each search would scan all of
+    it.
+    """
     if dataset.form is not Form.TABLE:
         return
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
@@ -71,7 +73,10 @@ def require_searchable(stores: Stores, dataset: Dataset) -> None:
 
 
 def read_plans(stores: Stores, dataset: Dataset, rule: TenantRetention) -> list[tuple[str, str | None]]:
-    """Return (tenant, plan or retention) pairs as text. Raises PermanentError if the lookup is unusable."""
+    """Read the configured table of tenants, and return each tenant with its subscription plan or retention, as text.
+
+    Raises PermanentError if that table cannot be read, or if its own rows are moved by Tiering.
+    """
     lookup = rule.lookup
     if lookup is None:
         return [(plan, plan) for plan, _ in rule.keep]
@@ -123,9 +128,10 @@ def _field_text(value: object) -> str:
 
 
 def count_tenant_rows(stores: Stores, dataset: Dataset, column: str, unit: Unit) -> Counter[str]:
-    """Count a unit's rows by tenant.
+    """Count each tenant's rows in one time range.
 
-    The read is not counted in the access statistics for placement, and requests no restore from deep archive.
+    The read does not count as use of the data in the access statistics, and it requests no restore from S3 Deep
+    Archive.
     """
     select = f"SELECT coalesce({_hash_expression(dataset, column)}, ''), count(*)"
     rows = f"{quote_identifier(dataset.name)} WHERE {span_condition(dataset, (unit.begin, unit.end))}"
@@ -145,7 +151,7 @@ def count_tenant_rows(stores: Stores, dataset: Dataset, column: str, unit: Unit)
 def find_tenant_keys(
     stores: Stores, dataset: Dataset, column: str, tenants: Sequence[str], span: Span, now: datetime
 ) -> SelectedKeys:
-    """Select the rows of these tenants in a time range."""
+    """Yield the key and the time of each row that belongs to one of `tenants` and lies in the time range `span`."""
     for start in range(0, len(tenants), TENANTS_PER_QUERY):
         hashes = ",".join(tenants[start : start + TENANTS_PER_QUERY])
         text = f"{_hash_expression(dataset, column)} = ANY(string_to_array('{hashes}', ','))"
@@ -157,7 +163,7 @@ def find_tenant_keys(
 def recheck_tenant_keys(
     stores: Stores, dataset: Dataset, column: str, tenants: Set[str], unit: Unit, keys: Set[bytes]
 ) -> bool:
-    """Return whether every key still has a mutable row that belongs to one of `tenants`.
+    """Return whether every key still has a writable row, and that row still belongs to one of `tenants`.
 
     Only the rows with these keys are read.
     """
@@ -178,7 +184,9 @@ def recheck_tenant_keys(
 
 
 def find_needed_keys(stores: Stores, dataset: Dataset, unit: Unit, keys: Set[bytes]) -> dict[bytes, str]:
-    """Return those keys of a table that other rows refer to, each with the name of the foreign key."""
+    """Find the given rows that other rows refer to through a foreign key. Return the constraint's name for each row's
+    key.
+    """
     with _open_rows(stores, dataset, unit) as rows:
         return rows.find_needed_keys(list(keys))
 

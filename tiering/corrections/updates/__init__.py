@@ -1,5 +1,5 @@
-"""Update chosen rows of a table in any tier, each exactly once, and undo that within the undo window.
+"""Run `tiering update`: change chosen rows of a table in any storage tier, each exactly once, and allow an undo.
 
-Read api.py first, then effects.py (what happens to one unit, in the steps of a delete). search.py finds the rows, and
-undo.py applies an update's trash backwards, or again. The statements are in ../stores/update_*.py.
+Read api.py first, and then effects.py, which updates one time range. search.py finds the rows, and undo.py restores the
+old values. The SQL is in ../stores/update_*.py.
 """

@@ -1,9 +1,11 @@
-"""Update the rows of a table that a condition selects, unit by unit.
+"""Update the rows of a table that a condition selects, one time range at a time.
 
-An update is open in the ledger from before its first write until after its last, and only one of a dataset is. The same
-statement and reason continue it, and are refused once it has finished. The ledger has only a hash of the statement,
-because it may name a person. The audit trail has the reason as it was given, as for every other command. See
-docs/decisions/0083-update.md.
+An update is recorded as unfinished from before its first write until after its last, and a table can have only one
+unfinished update. Repeating the same statement with the same reason continues that update. Once it has finished, the
+repetition is refused.
+
+Only a hash of the statement is stored, because the statement may name a person. The audit trail contains the reason as
+it was given. See docs/decisions/0083-update.md.
 """
 
 from __future__ import annotations
@@ -68,11 +70,11 @@ from tiering.stores.postgres.conversion import PREVIEW_ROWS, ConvertedValue
 class UpdateStatement:
     """An update as the user wrote it: the SET expressions by column, the WHERE condition and a reason.
 
-    These three identify the update, so a different `reason` makes a different update. The other attributes are options
-    that do not affect its identity.
+    These three identify the update, so a different `reason` makes a different update. The other attributes are options.
 
     Attributes:
-        skipped_rows: what to do with rows that the undo of an earlier update had to skip; None refuses them.
+        skipped_rows: What to do with rows that an earlier update changed and its undo could not restore. If None, the
+            update is refused when it selects such rows.
     """
 
     expressions: Mapping[str, str]
@@ -129,13 +131,14 @@ def parse_assignments(dataset: str, assignments: Iterable[str]) -> dict[str, str
 def select_update(
     stores: Stores, dataset: Dataset, statement: UpdateStatement, now: datetime, rows_max: int | None = None
 ) -> SelectedUpdate:
-    """Find the rows of an update, and make every check that can precede its first write. Read-only.
+    """Find the rows that an update will change, and run every check that is possible without writing.
 
     Raises:
-        BadArgument, BadQuery, Unsupported: the statement is not valid, or cannot be applied to moved rows.
-        RowsRefused: a new row would violate a constraint, or there are more than `rows_max`, at which the search stops.
-        AlreadyExists: this update has finished, another one is open, or an undo has skipped a selected row.
-        HeldError, ObjectLocked: a selected row is protected.
+        BadArgument, BadQuery, Unsupported: The statement is invalid, or cannot be applied to moved rows.
+        RowsRefused: An updated row would violate a constraint, or more than `rows_max` rows match.
+        AlreadyExists: The same update has already finished, another update is unfinished, or a selected row could not
+            be restored by an earlier undo.
+        HeldError, ObjectLocked: A selected row is under a legal hold or S3 Object Lock.
     """
     standing_moves = list_standing_moves(stores, dataset)
     settings = _choose_settings(stores, dataset, statement, standing_moves)
@@ -165,7 +168,9 @@ def select_update(
 def _choose_settings(
     stores: Stores, dataset: Dataset, statement: UpdateStatement, standing_moves: Sequence[MoveRecord]
 ) -> SqlSettings:
-    """Return the installation's settings, or those of the interrupted update that this statement continues."""
+    """Return the time zone and date style for an update's SQL. An interrupted update continues with those it began
+    with.
+    """
     update = read_change_state(stores, dataset).open_update
     has_begun = update and any(move.correction.number == update.number for move in standing_moves)
     if update and has_begun and update.digest == statement.digest(update.number):
@@ -208,7 +213,10 @@ def _require_valid_change(
 
 
 def _require_not_applied(stores: Stores, dataset: Dataset, statement: UpdateStatement, change: RowChange) -> int | None:
-    """Raise if rows could be changed twice. Return the number of the open update if this statement continues it."""
+    """Raise AlreadyExists if running this update could change a row twice.
+
+    If the statement continues an interrupted update, return that update's number.
+    """
     moves = list_standing_moves(stores, dataset)
     digests = {move.correction.number: move.update.update_digest for move in moves}
     update = read_change_state(stores, dataset).open_update
@@ -258,7 +266,7 @@ def _describe_repetition(stores: Stores, dataset: Dataset, number: int) -> error
 def _find_obstacle(
     stores: Stores, dataset: Dataset, statement: UpdateStatement, change: RowChange, update: OpenUpdate
 ) -> str | None:
-    """Say why a statement cannot continue the open update; None if it can."""
+    """Return why a statement cannot continue the table's interrupted update, or None if it can."""
     if update.digest != statement.digest(update.number):
         return f"update {update.number} has not finished"
     if update.columns != _describe_columns(read_layout(stores, dataset)):
@@ -274,13 +282,13 @@ def _find_obstacle(
 
 
 def list_standing_moves(stores: Stores, dataset: Dataset) -> list[MoveRecord]:
-    """List the moves of the updates that have not been undone."""
+    """List the recorded moves of all updates that have not been undone. An update has a move for each time range."""
     moves = stores.ledger.moves(dataset.name, list(State))
     return [move for move in moves if move.update.update_digest and not move.correction.is_undone]
 
 
 def list_update_trash(stores: Stores, dataset: Dataset) -> list[tuple[TrashRecord, MoveRecord]]:
-    """List the trash entries of the updates that have not been undone, each with its move."""
+    """List the tables of saved old values for the updates that have not been undone, each with its recorded move."""
     items = [item for item in stores.ledger.trash(dataset.name) if has_updated_rows(item.location)]
     moves = {move.move_id: move for move in list_standing_moves(stores, dataset)} if items else {}
     return [(item, moves[item.move_id]) for item in items if item.move_id in moves]
@@ -293,9 +301,10 @@ def _describe_columns(layout: ColumnLayout) -> tuple[str, ...]:
 def _without_changed_rows(
     stores: Stores, selection: corrections.SelectedRows, moves: Sequence[MoveRecord]
 ) -> corrections.SelectedRows:
-    """Leave out the rows that the trash of these moves records as changed.
+    """Remove from a selection the rows that the given moves of an update have already changed.
 
-    Every unit's trash counts, because an edit of `unit` or of a row's time may have put a row into another.
+    The records of every time range count, because a row may be in another time range by now, for example if its time
+    was changed.
     """
     if not moves:
         return selection
@@ -314,10 +323,10 @@ def _without_changed_rows(
 def _apply_skipped_choice(
     stores: Stores, selection: corrections.SelectedRows, moves: Sequence[MoveRecord], statement: UpdateStatement
 ) -> corrections.SelectedRows:
-    """Apply `--skipped-rows` to the selected rows that the undo of an earlier update had to skip.
+    """Apply `--skipped-rows` to selected rows that an earlier update changed and its undo could not restore.
 
     Such rows still contain the earlier change, so AlreadyExists is raised if the user made no choice. `moves` are the
-    moves of the earlier update.
+    recorded moves of the earlier update.
     """
     if statement.skipped_rows is SkippedRows.CHANGE:
         return selection
@@ -342,10 +351,12 @@ def update_rows(
     actor: str,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Deleted:
-    """Update the selected rows that still satisfy the condition. Can be killed at any time, and selected again.
+    """Update the selected rows that still satisfy the condition. If the process is killed, repeat the selection and
+    this call.
 
     Raises:
-        TieringError: as for `select_update` and `begin_operation`; or with some units done, as for `api.delete`.
+        TieringError: A check of `select_update` now fails, or another operation is running. If rows keep changing, the
+            error can come after some time ranges have been updated.
     """
     statement = selected.statement
     selection = selected.rows
@@ -386,9 +397,9 @@ def update_rows(
 def prepare_request(
     stores: Stores, dataset: Dataset, number: int | None, now: datetime, actor: str, reason: str
 ) -> CorrectionRequest:
-    """Prepare a table for an update or its undo, and return the request.
+    """Get a table ready for an update or its undo, and return the parameters that all its time ranges share.
 
-    Raises IncompatibleColumns if a migration has not been applied to the moved rows.
+    Raises IncompatibleColumns if a schema migration has not yet been applied to the moved rows.
     """
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     record_changes(stores, dataset)  # from now on, a migration of the changed columns would go unnoticed
@@ -404,7 +415,8 @@ def set_open_update(
 ) -> None:
     """Record `update` as the table's unfinished update, or clear that record if `update` is None.
 
-    The callback `record` runs in the same transaction. The stored sample of the table's rows is refreshed first.
+    The callback `record` runs in the same transaction. The sample of rows that Tiering uses to detect migrations is
+    refreshed first.
     """
     if update is None:
         invalidate_cache(stores)  # after a kill just behind the commit, nobody would

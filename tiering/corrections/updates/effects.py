@@ -1,7 +1,8 @@
-"""Update one unit in the steps of a delete (../unit.py): first its warm or cold copy, and then its hot rows.
+"""Update the selected rows of one time range: first in its warm or cold copy, and then in the hot tier.
 
-The selected rows leave the old copy as for a delete, get their new values from the hot database, and join the others in
-the new copy. Its fingerprint must be the old one's plus the difference that the hot database has computed by itself.
+The selected rows are taken out of the old copy, get their new values in the hot database, and are written to a new copy
+together with the other rows. The new copy's checksum must equal the old copy's checksum plus the difference that the
+hot database has computed independently.
 """
 
 from __future__ import annotations
@@ -47,22 +48,24 @@ from tiering.stores.postgres.hypertables.compressed_writes import skip_invalidat
 from tiering.stores.postgres.pieces import split_relation
 
 ROUNDS = 8
-"""The maximum number of attempts to update a unit that keeps moving or receiving late rows."""
+"""The maximum number of attempts to update a time range that keeps being moved or written to."""
 
 
 class _RowsHidden(errors.TransientError):
-    """A row got a newer version while its unit was rewritten. That version has to be updated instead."""
+    """Raised if the application wrote a newer version of a row during its update. The update must be repeated for that
+    row.
+    """
 
 
 def update_unit(
     request: CorrectionRequest, unit: Unit, keys: set[bytes], change: RowChange, *, reaches_hot: bool = True
 ) -> int:
-    """Update the unit's rows that have one of `keys` and satisfy the condition, and return their number.
+    """Update the rows of one time range that have one of `keys` and satisfy the condition, and return their number.
 
     Rows that the same request has already changed are skipped.
 
     Raises:
-        CommitConflict: the unit kept changing.
+        CommitConflict: The rows kept changing or moving.
     """
     total_count = 0
     # No version of a hot row is noted beforehand, because the condition is evaluated again under the row's lock.
@@ -85,7 +88,10 @@ def update_unit(
 def open_update_trash(
     stores: Stores, hot: Connection, dataset: Dataset, unit: Unit, number: int, columns: Sequence[Column]
 ) -> UpdateTrash:
-    """Build the UpdateTrash of update `number` for one unit. `columns` are the columns of the hot table."""
+    """Create the object that runs update `number` on one time range and saves the old values for an undo.
+
+    `columns` are the columns of the hot table.
+    """
     committed_ids = [0]
     for move in stores.ledger.moves(dataset.name, [State.COMMITTED, State.RECLAIMED], unit.begin):
         if move.correction.number == number and move.details.superseded:
@@ -114,13 +120,13 @@ class TableUpdate(RowEffects):
     noun = "an update"
 
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:
-        """Return the store and the name of the table that keeps the unit's old and new values."""
+        """Return the database and the table in which the time range's old and new values are saved for an undo."""
         return "hot", partitions.trash_table(context.unit, context.record.correction.number, "updated")
 
     def rewrite_unit(
         self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
-        """Write and verify a new version of the unit with the updated rows.
+        """Write a new copy of the time range with the updated rows, and verify its checksum.
 
         Return the move and the number of changed rows, or None if the old copy contains no row to update.
         """
@@ -188,7 +194,10 @@ class TableUpdate(RowEffects):
     def _copy_updated_rows(
         self, context: MoveContext, selected_rows: Stage, stage: Stage, old_fingerprint: Fingerprint
     ) -> tuple[int, Fingerprint]:
-        """Add the selected rows to a stage table, with their new values. Return how many, and the new fingerprint."""
+        """Add the selected rows to a staging table, with their new values.
+
+        Return the number of rows added, and the checksum that the whole new copy must have.
+        """
         change = self.change
         key = [column for column in context.columns() if column.name in context.dataset.key]
         compared = compared_columns(context.dataset, (*key, *change.columns))
@@ -212,7 +221,7 @@ class TableUpdate(RowEffects):
         return copied_count, reduce(add_partial_fingerprint, differences, old_fingerprint)
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
-        """Swap the copies, unless a changed row has been written meanwhile."""
+        """Replace the old copy with the updated copy. Fail if the application has written an updated row meanwhile."""
         record = commit_table_rewrite(context, connection, old_copy, self.locate_trash(context)[1])
         # This comes after the swap, whose lock has waited for the writers who were completing a row from the old copy.
         with context.hot_transaction(connection) as hot:
@@ -226,7 +235,9 @@ class TableUpdate(RowEffects):
         return record
 
     def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
-        """Update the hot, late and sealed rows, atomically with their record in the trash; return how many."""
+        """Update the selected rows in the hot database, and return their number. The old values are saved in the same
+        transaction.
+        """
         with context.hot_transaction(connection) as hot:
             rows = _open_trash(context, hot)
             rows.load_keys(rows.hot_table, target.keys)
@@ -238,5 +249,5 @@ class TableUpdate(RowEffects):
             return count
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
-        """Return False: an update removes no row."""
+        """Return False, because an update never removes rows, and so cannot leave a move with nothing to do."""
         return False

@@ -1,4 +1,4 @@
-"""Find the rows of an update, and try its expressions and the table's constraints on each before any write."""
+"""Find the rows that an update selects, and test their new values against the table's constraints before any write."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class UpdateSearch(TableCondition):
 
     @property
     def _new_row(self) -> str:
-        """A subquery for the enclosing statement's row after the update, with the columns that its constraints need."""
+        """A subquery that yields the outer query's row as it would be after the update, for testing constraints."""
         change = self.change
         values = self._cast_values(change.generated)
         for column in read_layout(self.stores, self.dataset).live:

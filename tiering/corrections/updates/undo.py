@@ -1,8 +1,10 @@
-"""Undo an update, or repeat it on an older copy of a unit. Either is an update whose values come from the trash.
+"""Undo an update, or apply it again after an older copy of the rows was restored. Both use the values that it saved.
 
-A row changes only if it is exactly as the trash has it. So no later write is lost, the unit may have moved in any way,
-and both can be killed and repeated. A row that an undo skips keeps the update's change. Its unit then does not count as
-undone, so that a later update notices the row (`_apply_skipped_choice` in api.py).
+A row is changed only if it exactly equals its saved version. Therefore no later write is lost, and both operations can
+be killed and repeated.
+
+A row that an undo has to skip keeps the update's change. Its time range then does not count as undone, so that a later
+update notices the row (`_apply_skipped_choice` in api.py).
 """
 
 from __future__ import annotations
@@ -41,7 +43,9 @@ from tiering.stores.postgres import partitions
 
 
 def list_updates(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[UndoableMove]:
-    """List the updates that can be undone, one entry per unit, or those of the unit at `begin`. Read-only."""
+    """List the updates that can be undone, with one entry per time range. If `begin` is given, list only that time
+    range.
+    """
     trashed = list_update_trash(stores, dataset)
     if not trashed:
         return []
@@ -77,13 +81,14 @@ def undo_update(
     progress: Callable[[str], None] = lambda _: None,
     suppress: Sequence[str] = (),
 ) -> list[UndoableMove]:
-    """Undo the listed units of one update, and return them with their row counts. One that fails gets a `refusal`.
+    """Restore the old values of one update in the listed time ranges, and return the entries with their row counts.
 
-    The triggers that the update has suppressed do not run, and neither do those that `suppress` names.
+    If a time range cannot be restored, its entry's `refusal` gives the reason. Triggers do not run if the update
+    suppressed them or if they are named in `suppress`.
 
     Raises:
-        AlreadyExists: another update has not finished, or has changed the same rows since.
-        TieringError: as for `begin_operation`.
+        AlreadyExists: Another update is unfinished, or has changed the same rows since.
+        TieringError: Another operation that conflicts with the undo is running.
     """
     moves = stores.ledger.read_moves([entry.move_id for entry in entries])
     number = moves[0].correction.number
@@ -165,9 +170,11 @@ def _read_changed_keys(request: CorrectionRequest, move: MoveRecord) -> set[byte
 def _open_recorded_rows(
     request: CorrectionRequest, move: MoveRecord, hot: Connection
 ) -> tuple[UpdateTrash, Mapping[str, str] | None]:
-    """Return an update's trash for one unit, and a map from the table's column names to the trash's.
+    """Open the values that an update saved for one time range. Also return a map from column names to their saved
+    names.
 
-    The map is empty if the trash table does not exist, and None if the ledger has no entry for that trash.
+    The map is empty if the table of saved values does not exist, and None if Tiering has no record of that table
+    either.
     """
     context = request.move_context(move)
     number = move.correction.number
@@ -196,10 +203,10 @@ def _undo_unit(
 
 
 def _record_skipped_rows(request: CorrectionRequest, move: MoveRecord) -> list[dict[str, str]]:
-    """Mark the restored rows in a unit's trash, and return the keys of the rows that the undo skipped.
+    """After an undo, mark the rows that were restored, and return the keys of the rows that could not be restored.
 
-    This compares values, because an undo that was killed may have restored some of the rows. A row that was deleted
-    counts as skipped: it may only have another time, or return from the trash of a delete.
+    This compares values, because an earlier undo that was killed may have restored some of the rows. A missing row
+    counts as not restored, because it may only have another time now, or may come back when a delete is undone.
     """
     stores = request.stores
     dataset = request.dataset
@@ -255,7 +262,7 @@ def _record_undo(
 
 
 def abandon_update(stores: Stores, dataset: Dataset, number: int, actor: str) -> None:
-    """Close an interrupted update of which the trash has nothing to restore. Raises as `begin_operation`."""
+    """Stop treating an interrupted update as unfinished, when it has no saved values left to restore."""
     with begin_operation(stores, Operation.UNDO_UPDATE, actor, [dataset]):
         update = read_change_state(stores, dataset).open_update
         if update and update.number == number:
@@ -263,7 +270,7 @@ def abandon_update(stores: Stores, dataset: Dataset, number: int, actor: str) ->
 
 
 def repeat_update(stores: Stores, dataset: Dataset, move: MoveRecord, now: datetime, actor: str) -> bool:
-    """Apply an update again to a unit that has returned to an older copy. Return whether every row was found."""
+    """Apply an update again after an older copy of its time range was restored. Return whether every row was found."""
     request = prepare_request(stores, dataset, None, now, actor, f"repeats update {move.correction.number}")
     count, recorded_count = _replay(request, move, None, is_backwards=False)
     return count >= recorded_count
@@ -272,9 +279,10 @@ def repeat_update(stores: Stores, dataset: Dataset, move: MoveRecord, now: datet
 def _replay(
     request: CorrectionRequest, move: MoveRecord, choice: TriggerChoice | None, *, is_backwards: bool
 ) -> tuple[int, int]:
-    """Repeat an update from its trash, or undo it if `is_backwards`. Return (rows changed, rows recorded).
+    """Repeat an update from its saved values, or undo it if `is_backwards`.
 
-    When the update is repeated, only the rows recorded for this `move` count.
+    Return the number of rows changed now, and the number that the update originally changed. When the update is
+    repeated, only the rows saved by this `move` count.
     """
     stores = request.stores
     dataset = request.dataset
