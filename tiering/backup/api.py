@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 
 FILE_STORES = (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
 PITR_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
-"""The stores that have a WAL or an oplog, and therefore timelines."""
+"""The kinds of database that support point-in-time recovery, because they write a WAL or an oplog."""
 _METHOD_CHANGED = (
     "%s/%s had physical backups, and now gets logical backups, because %s. Logical backups allow no "
     "point-in-time recovery (PITR), and omit the server's other databases. Remove that cause, or write `method: "
@@ -68,11 +68,13 @@ class LogGap:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveState:
-    """The timelines of a source's archived WAL or oplog.
+    """Describes how far the archived WAL or oplog of one server allows a restore, and how its history branches.
 
     Attributes:
-        latest_at: the latest recoverable time on the current timeline; None if it is unknown, for the reason `problem`.
-        clusters: the PostgreSQL clusters, if there are several. The timelines are those of the primary's.
+        latest_at: The latest time to which the server can be restored on its current timeline, or None if unknown.
+        problem: The reason why `latest_at` is unknown.
+        clusters: The PostgreSQL clusters that were archived under this server's name, if there are several. `timelines`
+            then describes only the primary's cluster.
     """
 
     store: StoreName
@@ -127,7 +129,7 @@ def backups_of(
 
 
 def backups_with(catalogue: Catalogue, backup: Backup, scratch_dir: Path | None = None) -> StoreBackups:
-    """Return the `StoreBackups` for a backup's store, source and method."""
+    """Return the object that can verify and restore this backup, chosen by its kind of database and backup method."""
     return backups_of(catalogue, backup.store, backup.source, scratch_dir, backup_id=backup.backup_id)
 
 
@@ -149,9 +151,10 @@ def backups_for_destination(backups: StoreBackups, place: str) -> StoreBackups:
 
 
 def backups_to_take(settings: Settings, catalogue: Catalogue, store: StoreName, source: str) -> StoreBackups:
-    """Return the `StoreBackups` that takes a source's next backup.
+    """Return the object that takes the next backup of one server or directory.
 
-    PostgreSQL's method is that of the policy or, with `auto`, the one that the server allows.
+    For PostgreSQL, the policy file sets the backup method. With `method: auto`, physical backups are used if the server
+    allows them, and logical backups otherwise.
     """
     if store is not StoreName.POSTGRESQL:
         return backups_of(catalogue, store, source)
@@ -198,10 +201,11 @@ def _find_newest_method(catalogue: Catalogue, source: str) -> BackupMethod:
 
 
 def restore_store(store: StoreName, source: str, request: RestoreRequest, timeline: str, cluster: str) -> str:
-    """Restore one source, needing only the backup key and location settings, and return a summary.
+    """Restore one server or directory from its backups, and return a summary for the user.
 
-    The restored server is treated as a side copy, which runs beside production and is not backed up, unless the
-    destination is one of this installation's MongoDB servers.
+    Only the encryption key and the location of the backups need to be configured. The restored server is marked as a
+    side copy, which runs beside production and is not backed up, unless the destination is one of this installation's
+    MongoDB servers.
     """
     settings = load_recovery_settings()
     catalogue = open_catalogue(settings, for_transfer=True)
@@ -231,7 +235,11 @@ def abort_mongo_restore(place: str, now: datetime) -> str:
 
 
 def open_configured_catalogue() -> tuple[Settings, Catalogue]:
-    """Load the settings and open the catalogue for a backup or a restore; raise SettingsError if no key is set."""
+    """Load the settings, and open the catalogue of backups in order to take or restore a backup.
+
+    Raises:
+        SettingsError: No backup encryption key is configured.
+    """
     settings = load_settings()
     return settings, open_catalogue(settings, for_transfer=True)
 
@@ -242,7 +250,10 @@ def read_strategy(settings: Settings) -> BackupStrategy:
 
 
 def backed_up_stores(settings: Settings) -> list[StoreName]:
-    """List the stores that the policy file backs up; all of them while that file is unreadable or invalid."""
+    """List the systems (PostgreSQL, MongoDB and so on) for which the policy file configures backups.
+
+    If the policy file is unreadable or invalid, all systems are listed.
+    """
     with suppress(errors.PolicyError):
         return [rules.store for rules in read_strategy(settings).stores]
     return list(StoreName)
@@ -386,7 +397,7 @@ def apply_retention(
 
 
 def mirror_catalogue(settings: Settings, catalogue: Catalogue) -> int:
-    """Copy the catalogue to the warm database for SQL queries, and return the number of backups."""
+    """Copy the list of backups into a PostgreSQL table, so that SQL can query it. Return the number of backups."""
     with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database:
         return mirror_to_postgres(catalogue, database)
 
@@ -430,7 +441,10 @@ def _find_latest_recoverable(catalogue: Catalogue, backups: StoreBackups, entrie
 def find_log_gaps(
     catalogue: Catalogue, entries: list[CatalogueEntry], archives: Sequence[ArchiveState] = ()
 ) -> list[LogGap]:
-    """Find the gaps in the archived WAL and oplog of every source, on the current timelines of `archives`."""
+    """Find the missing parts of every backed-up server's archived WAL or oplog.
+
+    If `archives` gives a server's current timeline, that timeline is the one that is checked.
+    """
     current_timelines = {}
     for archive in archives:
         if archive.timelines.current:
@@ -490,7 +504,10 @@ def check_configured_archives(now: datetime, max_lag: timedelta) -> list[LogGap]
 
 
 def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:
-    """Return the start time of each source's newest backup from the catalogue's mirror, if that is reachable."""
+    """Return when each server's newest backup started, according to the copy of the backup list in PostgreSQL.
+
+    The result is empty if PostgreSQL cannot be read.
+    """
     with (
         suppress(errors.TieringError),
         closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,

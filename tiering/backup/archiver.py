@@ -82,7 +82,10 @@ class ArchiverSupervisor(Service):
         return bool(sources_of(self._settings, self._store))
 
     def _should_archive(self, is_archiving: bool) -> bool:
-        """Return whether the policy asks for archiving. With an invalid file, return the current `is_archiving`."""
+        """Return whether the policy file enables WAL or oplog archiving.
+
+        If the file is invalid, return `is_archiving`, so that the current state does not change.
+        """
         with suppress(errors.PolicyError):
             text = read_policies(self._settings.policies)
             file = str(self._settings.policies)

@@ -79,7 +79,7 @@ from tiering.stores.postgres.connection import Postgres
 log = logging.getLogger(__name__)
 
 Progress = Callable[[int, str], None]
-"""Receives a number of bytes or oplog entries processed, and the name of what they belong to."""
+"""A progress callback. It receives a number of processed bytes or oplog entries, and the current item's name."""
 
 REMOVED = "REMOVED"
 _CAVEATS = "CAVEATS"
@@ -107,7 +107,7 @@ def no_progress(*_: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class CheckRecord:
-    """The outcome of one check of a backup, parsed from the record's name."""
+    """The result and time of one verification of a backup, parsed from the name of the object that records it."""
 
     state: BackupState
     at: datetime
@@ -116,11 +116,13 @@ class CheckRecord:
 
 @dataclass(frozen=True, slots=True)
 class ListedBackup:
-    """What a bucket listing reveals about a backup, without downloading any of its catalogue records.
+    """The state of one backup, as derived from object names in the backup bucket without downloading anything.
 
     Attributes:
-        failed_test_restore: the record of its last test restore, if that failed for a reason other than damage.
-        suspected_from: as in `CatalogueEntry`.
+        failed_test_restore: The record of the backup's last test restore, if that failed although no damaged data was
+            found.
+        suspected_from: The ID of another backup that failed its test restore, and whose fault this untested backup may
+            share.
     """
 
     store: StoreName
@@ -136,12 +138,19 @@ class ListedBackup:
 
     @property
     def is_recoverable(self) -> bool:
-        """Whether the backup is not FAILED, has not failed a test restore, and is not suspected of a fault."""
+        """Whether the backup can be relied on for a restore.
+
+        This is false if the backup failed a verification or a test restore, or may share the fault of a backup that
+        failed a test restore.
+        """
         return self.state is not BackupState.FAILED and not (self.failed_test_restore or self.suspected_from)
 
     @property
     def state(self) -> BackupState:
-        """The highest state reached. A failure overrides it until a later test restore succeeds."""
+        """The backup's verification state: UPLOADED, VERIFIED (read back), PROVEN (test restore passed) or FAILED.
+
+        A FAILED backup stays FAILED until a later test restore succeeds.
+        """
         # Reading a backup back is weaker than a test restore, so VERIFIED replaces neither PROVEN nor FAILED.
         verdicts = [record.state for record in self.records if record.state is not BackupState.VERIFIED]
         if verdicts:
@@ -155,12 +164,12 @@ class ListedBackup:
 
     @property
     def exists(self) -> bool:
-        """Whether the backup is published and has not expired."""
+        """Whether the backup was uploaded completely and has not expired."""
         return self.is_uploaded and not self.is_removed
 
     @property
     def record_prefix(self) -> str:
-        """The key prefix of the backup's records."""
+        """The prefix of the S3 keys under which this backup's metadata and verification results are stored."""
         return record_prefix(self.store, self.source, self.backup_id)
 
     @property
@@ -171,13 +180,14 @@ class ListedBackup:
 
 @dataclass(frozen=True)
 class Catalogue:
-    """The backups and the WAL and oplog archives in one bucket. Thread-safe.
+    """Lists and records the backups and the archived WAL and oplog in one backup repository. Thread-safe.
 
     Attributes:
-        expires_after: how long a lease lasts after its last renewal.
-        awaits_expiry: before a lease is refused, wait to see whether its holder is alive (`lease.hold_lease`).
-        relist_seconds: how often periodic work lists a whole archive.
-        assumes_bad: see `for_reports`.
+        expires_after: How long the lease (lock) of a running backup lasts after its last renewal.
+        awaits_expiry: Whether to wait and see if a lease's holder is still alive before reporting that the lease is
+            taken.
+        relist_seconds: How often periodic checks list a whole WAL or oplog archive instead of only the new part.
+        assumes_bad: Whether to report a backup as FAILED if a failed test restore has put it in doubt.
     """
 
     vault: Vault
@@ -206,14 +216,15 @@ class Catalogue:
         return catalogue
 
     def publish(self, backup: Backup) -> None:
-        """Commit a backup by writing its record, after all its objects have been stored.
+        """Add a finished backup to the catalogue, after all its data has been uploaded.
 
-        If this process holds the source's lease, the lease's epoch is closed first, so a former holder cannot publish.
+        If this process holds the lease (lock) for the server's backups, the lease is ended first. That step fails if
+        another process has taken the lease over, so a former holder cannot add a backup.
 
         Raises:
-            LeaseHeld: another process took the lease over; the backup was not published.
-            NotFound: one of its objects is not in the bucket, or its parent is not in the catalogue.
-            AlreadyExists: a different backup has the same id.
+            LeaseHeld: Another process took the lease over. The backup was not added.
+            NotFound: An object of the backup is not in the bucket, or its parent backup is not in the catalogue.
+            AlreadyExists: A different backup has the same ID.
         """
         self._check_complete(backup)
         if lease := self._held.get((backup.store, backup.source)):
@@ -264,7 +275,7 @@ class Catalogue:
     def mark_state(
         self, backup: Backup, state: BackupState, at: datetime, details: Mapping[str, object], problem: str = ""
     ) -> None:
-        """Record a check of a backup. Earlier records are kept.
+        """Store the result of a backup's verification or test restore. Earlier results are kept.
 
         Raises:
             AlreadyExists: another check ended in the same microsecond with the same state.
@@ -299,10 +310,11 @@ class Catalogue:
             yield from reversed(self.read_entries(list(same_second)))
 
     def outline_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
-        """Return the backups of one source with only their IDs, start times and states, oldest first.
+        """Return the backups of one server, oldest first, without downloading the metadata of most of them.
 
-        Object names do not reveal a lost key, so the oldest and the newest record are read. If the key of either is
-        missing, all records are read.
+        Most entries contain only the backup's ID, start time and state, which object names reveal. The metadata of the
+        oldest and the newest backup is read to detect a missing encryption key. If a key is missing, all metadata is
+        read.
         """
         existing = [listed for listed in listing if listed.exists]
         inner = existing[1:-1]
@@ -313,7 +325,10 @@ class Catalogue:
         return sorted(entries, key=lambda entry: entry.backup.sort_key)
 
     def read_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
-        """Read the records of the listed backups, and return them as `all_entries` does."""
+        """Download the metadata of the listed backups, and return the backups oldest first.
+
+        A backup whose metadata is unreadable is returned as FAILED, with the reason.
+        """
         unread = [listed for listed in listing if listed.record_prefix + UPLOADED not in self._read]
         for (store, source), count in Counter((listed.store, listed.source) for listed in unread).items():
             if count >= INDEXED_MIN:
@@ -366,7 +381,7 @@ class Catalogue:
         return usable
 
     def list_backups(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
-        """List backups by the names of their records, including expired and unreadable ones."""
+        """List the backups by reading only object names in the bucket. Expired and unreadable backups are included."""
         prefix = RECORDS_PREFIX
         if store:
             prefix += f"{store}/{source}/" if source else f"{store}/"
@@ -385,7 +400,7 @@ class Catalogue:
         return _mark_suspects(listing)
 
     def checks(self, backup: Backup) -> list[dict[str, object]]:
-        """Return the records of all checks of a backup, oldest first."""
+        """Return the results of all verifications and test restores of a backup, oldest first."""
         listing = self.list_backups(backup.store, backup.source)
         records = [record for listed in listing if listed.backup_id == backup.backup_id for record in listed.records]
         return [self.read_check(record) for record in records]
@@ -400,10 +415,12 @@ class Catalogue:
         ends: str,
         data: bytes,
     ) -> str:
-        """Store a WAL or oplog range with one request, and return its name in the vault. Idempotent for the same bytes.
+        """Upload one piece of WAL or oplog to the backup repository, and return the name of the new object.
+
+        Uploading the same bytes again does nothing.
 
         Raises:
-            AlreadyExists: the range is stored with different bytes.
+            AlreadyExists: The same range of positions is already stored with different bytes.
         """
         prefix = _log_prefix(store, source, incarnation)
         name = f"{_position_key(prefix, timeline, begins)}-{encode_position(ends)}"
@@ -439,7 +456,7 @@ class Catalogue:
         return names
 
     def logs_from(self, store: StoreName, source: str, incarnation: str, timeline: int, begins: str) -> list[LogRange]:
-        """Like `logs`, but list only the ranges of one timeline that start at or after a position."""
+        """List the archived pieces of WAL or oplog on one timeline that start at or after the position `begins`."""
         prefix = f"{_log_prefix(store, source, incarnation)}{timeline:08x}/"
         stats = self.vault.list_objects(prefix, after=prefix + encode_position(begins))
         return [_parse_log_range(store, source, stat) for stat in stats]
@@ -455,9 +472,10 @@ class Catalogue:
     def poll_covered_ranges(
         self, store: StoreName, source: str, incarnation: str, since: tuple[int, str], rewind: Rewind
     ) -> list[LogRange]:
-        """Like `covered_ranges`, for periodic checks: skip what earlier calls have listed (`coverage.py`).
+        """List which ranges of the WAL or oplog are archived, with adjacent ranges merged, for a periodic check.
 
-        Ranges that end before `since`, a timeline and a position, may be left out.
+        To save requests, long ranges that earlier calls have listed are not listed again. Ranges that end before
+        `since`, a (timeline, position) pair, may be left out.
         """
         prefix = _log_prefix(store, source, incarnation)
         coverage = self._coverage.setdefault(prefix, ArchiveCoverage(prefix, rewind, self.relist_seconds))
@@ -468,10 +486,12 @@ class Catalogue:
     def lease(
         self, store: StoreName, source: str, owner: str, now: datetime, renewals_max: int = 1
     ) -> Iterator[BackupLease]:
-        """Hold the exclusive lease on a source, which a thread renews until exit.
+        """Hold the lease (an expiring lock) on one server's backups for the duration of the `with` block.
+
+        A background thread renews the lease.
 
         Raises:
-            LeaseHeld: another process holds it.
+            LeaseHeld: Another process holds the lease.
         """
         key = (store, source)
         subject = f"{store}/{source}"
@@ -512,7 +532,7 @@ class Catalogue:
             self.vault.put(listed.record_prefix + REMOVED, json.dumps(record, sort_keys=True).encode())
 
     def read_entry(self, listed: ListedBackup) -> CatalogueEntry:
-        """Read one backup's record; raise CorruptCopy or KeyMissing if it is unreadable."""
+        """Download the metadata of one backup; raise CorruptCopy or KeyMissing if it is unreadable."""
         name = listed.record_prefix + UPLOADED
         # The UPLOADED record never changes, so it can be cached. The state always comes from the listing.
         backup = self._read.get(name)
@@ -606,7 +626,10 @@ class Catalogue:
 
 
 def open_catalogue(settings: Settings | RecoverySettings | None = None, *, for_transfer: bool = False) -> Catalogue:
-    """Open the configured catalogue. Without `settings`, only those of the bucket and the key are loaded."""
+    """Open the catalogue of backups in the configured backup repository.
+
+    If `settings` is omitted, only the repository's location and encryption key are loaded from the environment.
+    """
     return Catalogue(open_vault(settings or load_recovery_settings(), for_transfer=for_transfer))
 
 
@@ -616,7 +639,7 @@ def new_backup_id(kind: BackupKind, now: datetime) -> str:
 
 
 def mirror_to_postgres(catalogue: Catalogue, database: Postgres) -> int:
-    """Copy the catalogue's changes to PostgreSQL for SQL queries, and return the number of backups."""
+    """Update the copy of the backup list that PostgreSQL keeps for SQL queries. Return the number of backups."""
     mirrored = read_mirrored_states(database)
     by_id = {listed.backup_id: listed for listed in catalogue.list_backups() if listed.exists}
     changed = []
@@ -680,7 +703,10 @@ def _parse_listed_backup(store: StoreName, source: str, backup_id: str, sizes: M
 
 
 def _mark_suspects(listing: Sequence[ListedBackup]) -> list[ListedBackup]:
-    """Set `suspected_from` for the backups that may share the fault of a failed backup of their source."""
+    """Flag the untested backups that may share the fault of a backup whose test restore failed.
+
+    A flagged backup gets the failed backup's ID in `suspected_from`. Only backups of the same server are compared.
+    """
     outcomes: dict[tuple[StoreName, str], dict[str, bool | None]] = {}
     for listed in sorted(listing, key=_order_taken):
         if not listed.exists:
@@ -710,7 +736,7 @@ def _order_taken(listed: ListedBackup) -> tuple[str, datetime]:
 
 
 def _placeholder_backup(listed: ListedBackup) -> Backup:
-    """Build a placeholder from the id of a backup whose record is not read."""
+    """Build a minimal `Backup` from the kind and start time in its ID, for when its metadata is not downloaded."""
     start_time = parse_start_time(listed.backup_id)
     kind = BackupKind(listed.backup_id.split("-")[1])
     return Backup(

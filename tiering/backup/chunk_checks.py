@@ -21,7 +21,10 @@ from tiering.model.backup import Backup, BackupState
 
 UNREADABLE = (CorruptCopy, NotFound, KeyMissing)
 SUSPECT_CHUNKS = "suspect_chunks"
-"""The key in `Backup.facts` for old chunks that the backup failed to read. Verification always rereads them."""
+"""The key in `Backup.facts` that lists the existing data chunks that could not be read during a backup.
+
+Verification always reads these chunks again.
+"""
 
 
 def verify_changes(catalogue: Catalogue, backup: Backup, details: dict[str, object], reread_percent: float) -> None:

@@ -1,9 +1,11 @@
-"""Deduplicated chunks that backups share. They are immutable, and named by a keyed hash of their contents.
+"""Store and read the deduplicated chunks of data that backups of files and S3 buckets share.
+
+A chunk never changes, and is named by a hash of its contents:
 
     chunks/<store>/<source>/<two digits>/<hash>[.<n>]
 
-The hash is keyed with the vault's key, so a name reveals nothing about the contents. Retention deletes unreferenced
-chunks under the lease that backups of the same source take.
+The hash is keyed with the backup encryption key, so a name reveals nothing about the contents. Retention deletes unused
+chunks while it holds the lease that backups of the same source also take.
 
 A chunk that was found corrupt is never reused: the next backup stores it again with the suffix `.<n>`.
 """
@@ -39,12 +41,12 @@ class ChunkRange:
 
 
 def chunk_prefix(store: StoreName, source: str) -> str:
-    """Return the key prefix of a source's chunks."""
+    """Return the S3 key prefix under which the deduplicated data chunks of one source's backups are stored."""
     return f"{CHUNKS_PREFIX}{store}/{source}/"
 
 
 def corrupt_chunks(catalogue: Catalogue, store: StoreName, source: str) -> set[str]:
-    """Return the names of the chunks that a check found corrupt."""
+    """Return the names of the data chunks that the verification of a backup has found to be corrupt."""
     failures = []
     for listed in catalogue.list_backups(store, source):
         if listed.exists and listed.state is BackupState.FAILED:
@@ -57,7 +59,10 @@ def corrupt_chunks(catalogue: Catalogue, store: StoreName, source: str) -> set[s
 
 
 class ChunkWriter:
-    """Splits streams into chunks and stores the new ones. The caller must hold the source's lease."""
+    """Splits a backup's data into chunks, and uploads the chunks that the backup repository does not have yet.
+
+    The caller must hold the lease (lock) on the source's backups.
+    """
 
     def __init__(self, vault: Vault, prefix: str, corrupt_names: set[str]) -> None:
         self._vault = vault
@@ -73,11 +78,11 @@ class ChunkWriter:
         self.new_bytes = 0
 
     def find_lost(self, chunks: Iterable[StoredObject]) -> set[str]:
-        """Return the names of those chunks that are missing from the vault, or have another size there."""
+        """Return the names of the given chunks that are missing from the backup repository or have the wrong size."""
         return {chunk.name for chunk in chunks if self._sizes.get(chunk.name) != chunk.stored_bytes}
 
     def put(self, blocks: Iterable[bytes]) -> None:
-        """Store a stream, several chunks at a time, and append its chunks to the table."""
+        """Split a byte stream into chunks, upload the new chunks in parallel, and list every chunk in `table`."""
         with ThreadPoolExecutor(THREADS, "chunks") as pool:
             uploads: deque[Future[StoredObject]] = deque()
             for chunk in split_chunks(blocks, self._gear):
@@ -89,7 +94,11 @@ class ChunkWriter:
                 self._append_to_table(future.result())
 
     def locate(self, ranges: Sequence[tuple[int, int]]) -> list[tuple[ChunkRange, ...]]:
-        """Map (offset, length) ranges of the stream, sorted by offset, to pieces of chunks."""
+        """Find out which chunks contain given parts of the stored byte stream.
+
+        `ranges` holds (offset, length) pairs, sorted by offset. The result has, for each pair, the byte ranges within
+        chunks that hold its data.
+        """
         pieces: list[tuple[ChunkRange, ...]] = []
         number = 0
         for begin, length in ranges:
@@ -114,7 +123,7 @@ class ChunkWriter:
         self._ends.append((self._ends[-1] if self._ends else 0) + stored.size_bytes)
 
     def put_chunk(self, chunk: bytes) -> StoredObject:
-        """Store one chunk unless the vault has it, without adding it to the table."""
+        """Upload one chunk unless the backup repository already has it. The chunk is not added to `table`."""
         digest = hashlib.blake2b(chunk, key=self._key, digest_size=32).hexdigest()
         base = f"{self._place}{digest[:2]}/{digest}"
         name = base
@@ -137,9 +146,10 @@ class ChunkWriter:
 
 @dataclass
 class ChunkReader:
-    """Reads pieces of a backup's chunks, with read-ahead. A chunk is authenticated before any of it is returned.
+    """Downloads the data chunks of a backup, and returns byte ranges from them.
 
-    Reading raises CorruptCopy, NotFound or KeyMissing.
+    The next chunks are downloaded in advance. Each chunk is checked for tampering before any of its bytes are returned.
+    Reading may raise CorruptCopy, NotFound or KeyMissing.
     """
 
     vault: Vault
@@ -155,7 +165,7 @@ class ChunkReader:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def read(self, pieces: Iterable[ChunkRange]) -> Iterator[bytes]:
-        """Yield the bytes of each piece in order."""
+        """Yield the contents of the given byte ranges of chunks, in order."""
         for piece in pieces:
             if not 0 <= piece.chunk < len(self.table):
                 raise CorruptCopy(

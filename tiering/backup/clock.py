@@ -28,20 +28,29 @@ class ClockRecords:
     source: str
 
     def last_expiry(self, now: datetime) -> datetime:
-        """Return when retention last expired something. A run with a clock that was ahead does not count."""
+        """Return when the retention job last deleted old backup data. Recorded times later than `now` are ignored."""
         return max((at for (at,) in self._read("expired").values() if at <= now), default=EARLIEST)
 
     def record_expiry(self, now: datetime) -> list[str]:
-        """Record that retention is about to expire something, and return the names of the outdated records."""
+        """Record that the retention job is about to delete old backup data.
+
+        Return the names of the objects that record other runs, which the caller can now delete.
+        """
         self._write("expired", now)
         return [name for name, (at,) in self._read("expired").items() if at != now]
 
     def window_start(self) -> datetime:
-        """Return the start of the PITR window as of the last expiry. Earlier gaps in the archive are intended."""
+        """Return where the point-in-time recovery window began when old WAL or oplog was last deleted.
+
+        Gaps in the archive before that time are intentional.
+        """
         return max((at for (at,) in self._read("window").values()), default=EARLIEST)
 
     def record_window_start(self, start: datetime, now: datetime) -> list[str]:
-        """Record the PITR window before ranges outside it expire, and return the names of the outdated records."""
+        """Record the start of the point-in-time recovery window, before older WAL or oplog is deleted.
+
+        Return the names of the objects that record outdated start times, which the caller can now delete.
+        """
         self._write("window", start)
         records = self._read("window")
         # The latest start is kept, because a longer window in the policy does not bring expired ranges back. A start in
@@ -50,14 +59,17 @@ class ClockRecords:
         return [name for name, (at,) in records.items() if at != latest]
 
     def future_dates(self) -> dict[datetime, datetime]:
-        """Map each future date that retention has noticed to the time when it was noticed.
+        """Return the future dates that the retention job has seen on backups, each with the time when it was seen.
 
-        A run records only the furthest date that it finds.
+        Such dates come from a wrong clock. Each run of the job records only the latest date that it finds.
         """
         return {furthest: noticed_at for furthest, noticed_at in self._read("future").values()}
 
     def record_future(self, furthest: datetime, now: datetime) -> None:
-        """Record the latest date of a backup or range, if it is in the future and no earlier run has seen it."""
+        """Record that a backup or a piece of WAL or oplog is dated `furthest`, if that date is in the future.
+
+        Nothing is recorded if the same date or a later date has been recorded before.
+        """
         if furthest - now > CLOCK_AHEAD_MAX and all(known_date < furthest for known_date in self.future_dates()):
             self._write("future", furthest, now)
 

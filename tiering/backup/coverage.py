@@ -1,10 +1,11 @@
-"""Find which positions a WAL or oplog archive covers, without listing all of it for each check.
+"""Find out which parts of a server's WAL or oplog are archived, without listing the whole archive each time.
 
-A periodic check remembers the long contiguous runs of ranges, and skips to their ends. Gaps are listed each time,
-because an archiver or a backup may still fill them. Only a deletion inside a run goes unnoticed, until the whole
-archive is listed again.
+A periodic check remembers each long sequence of archived objects that has no gap, and skips to its end. Gaps are listed
+each time, because an archiver or a backup may still fill them. An object that is deleted from the middle of a
+remembered sequence goes unnoticed until the whole archive is listed again.
 
-Positions here are the beginnings of object names, `<archive>/<timeline>/<position>`, which sort as a listing does.
+In this module, a position is the beginning of an object name, `<archive>/<timeline>/<position>`, so positions sort in
+the order of an S3 listing.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from tiering.model.backup import decode_position, encode_position
 
 RELIST_SECONDS = 3600.0
 LONG_RUN_RANGES = 200
-"""The minimum number of contiguous ranges worth skipping in a listing, since each skip costs a request."""
+"""How many consecutive WAL or oplog objects make it worthwhile to skip them when listing the archive.
+
+Each skip costs an extra request.
+"""
 
 Rewind = Callable[[str], str]
 """A function that returns where to resume listing after a contiguous run of archived ranges.
@@ -31,7 +35,7 @@ Given the LSN or timestamp of the run's end, it returns the earliest start of a 
 
 @dataclass(slots=True)
 class RangeRun:
-    """A contiguous run of archived ranges on one timeline. `stored_at` is the latest upload time."""
+    """A sequence of archived WAL or oplog objects without a gap. `stored_at` is the time of the latest upload."""
 
     begins: str
     ends: str
@@ -40,9 +44,9 @@ class RangeRun:
 
 
 class ArchiveCoverage:
-    """Lists the contiguous runs in a WAL or oplog archive, and caches the long runs between calls.
+    """Lists the gap-free stretches of a WAL or oplog archive, and caches the long stretches between calls.
 
-    Thread-safe, because a cached run is never changed.
+    Thread-safe, because a cached stretch is never changed.
     """
 
     def __init__(self, prefix: str, rewind: Rewind = str, relist_seconds: float = RELIST_SECONDS) -> None:
@@ -53,7 +57,10 @@ class ArchiveCoverage:
         self._relist_at = -math.inf
 
     def list_runs(self, vault: Vault, since: str = "") -> list[RangeRun]:
-        """Return the runs in order. Those that end before `since` may be left out."""
+        """Return the gap-free stretches of archived WAL or oplog in order.
+
+        Stretches that end before the position `since` may be left out.
+        """
         if time.monotonic() >= self._relist_at:
             self._relist_at = time.monotonic() + self._relist_seconds
             self._long_runs = {}

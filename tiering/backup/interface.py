@@ -46,7 +46,7 @@ _DATED_IN_FUTURE = (
 )
 
 Details = Mapping[str, object]
-"""What a check of a backup found, as recorded in the catalogue."""
+"""The findings of a backup's verification or test restore, such as the number of bytes read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,13 +54,15 @@ class RestoreRequest:
     """The parameters of a restore: which point in time to restore, and where to put the data.
 
     Attributes:
-        to: `latest`, a timestamp with time zone, or a target specific to the store, such as an LSN.
-        into: a directory for PostgreSQL, files and the configuration; a URL for a dump and the other stores.
-        is_approved: existing data at the destination may be replaced.
-        backup_id: the backup to start from; by default the newest one that can reach the target.
-        is_side_copy: the restored server will run beside the primary, and must not be archived in its place.
-        holds_ttl: a restored MongoDB must not delete expired documents.
-        with_sessions: Redis gets the backup's sessions that it lacks, which undoes later logouts.
+        to: The recovery target: `latest`, a timestamp with time zone, or a database-specific position such as an LSN.
+        into: The destination: a directory for a physical PostgreSQL backup, files or the configuration, and a server
+            URL otherwise.
+        is_approved: Whether existing data at the destination may be replaced.
+        backup_id: The backup to start from. The default is the newest backup from which the target can be reached.
+        is_side_copy: Whether the restored server will run beside production, and so must not be archived as if it were
+            production.
+        holds_ttl: Whether to stop a restored MongoDB from deleting expired documents through its TTL indexes.
+        with_sessions: Whether to restore the login sessions that Redis no longer has, which undoes later logouts.
     """
 
     to: str
@@ -76,13 +78,13 @@ class RestoreRequest:
 
 @dataclass(frozen=True, slots=True)
 class RestoreResult:
-    """The outcome of a restore. `str` gives its summary for the operator.
+    """The outcome of a restore. `str()` returns a summary for the operator.
 
     Attributes:
-        contents: describes what was restored, and from which backup.
-        directory_to_start: a data directory on which the operator has yet to start PostgreSQL.
-        previous_contents: where the directory that was at the destination is now.
-        before_start: what the operator has to do before starting PostgreSQL.
+        contents: A description of what was restored, and from which backup.
+        directory_to_start: The restored data directory, if the operator still has to start PostgreSQL on it.
+        previous_contents: The new path of the directory that the restore replaced, if any.
+        before_start: Instructions that the operator has to follow before starting PostgreSQL.
     """
 
     contents: str
@@ -106,12 +108,13 @@ class RestoredStore:
     """A backup that has been restored to a temporary server or directory, ready to be checked.
 
     Attributes:
-        at: the recovery target, or the time of the snapshot.
-        url: the scratch server. For PostgreSQL and MongoDB, choose the database with `with_database`.
-        directory: the restored files; None for servers.
-        facts: further values that checks and probes need.
-        databases: the URLs for `hot_pg` and `warm_pg`, if they were restored under other names.
-        remarks: what a real recovery would lack or need, although the scratch server runs.
+        at: The point in time that was restored.
+        url: The URL of the temporary server. For PostgreSQL and MongoDB, add a database name with `with_database`.
+        directory: The directory with the restored files, or None if a server was restored.
+        facts: Extra values for the checks of the restored data, such as the number of documents.
+        databases: The URLs of the hot and warm databases (`hot_pg`, `warm_pg`), if they were restored under other
+            names.
+        remarks: Notes on what a real recovery would lack or need, even though the temporary server runs.
     """
 
     store: StoreName
@@ -132,11 +135,12 @@ class StoreBackups(ABC):
     Verifying and restoring need only the backup repository, not the source.
 
     Attributes:
-        scratch_dir: the parent directory of scratch servers and files; by default the system's temporary directory.
-        timeline: the timeline that restores follow; by default the one that the primary was on at the target.
-        cluster: the system identifier of the PostgreSQL cluster that restores use; by default it follows the target.
-        reads_all: a check also reads the chunks that passed it in an earlier backup of the lake or of files.
-        reread_percent: otherwise, the share of those chunks that checks read each month.
+        scratch_dir: Where temporary servers and files are created. The default is the system's temporary directory.
+        timeline: The timeline that restores follow. The default is the primary's timeline at the recovery target.
+        cluster: The system identifier of the PostgreSQL cluster to restore. By default, the recovery target decides.
+        reads_all: Whether verifying a backup of S3 buckets or files also reads the chunks that were already verified as
+            part of an earlier backup.
+        reread_percent: The percentage of those chunks that is read again each month if `reads_all` is false.
     """
 
     store: ClassVar[StoreName]
@@ -152,12 +156,16 @@ class StoreBackups(ABC):
 
     @property
     def subject(self) -> str:
-        """The name of the source in errors and defects."""
+        """The name of the backed-up server or directory for error messages, such as `postgresql/main`."""
         return f"{self.store}/{self.source}"
 
     @property
     def vault_catalogue(self) -> Catalogue:
-        """The catalogue of all backups. For pgBackRest, `catalogue` has only those of its repository."""
+        """The catalogue of all backups in Tiering's backup repository.
+
+        This differs from `catalogue` only for pgBackRest, where `catalogue` lists only the pgBackRest repository's
+        backups.
+        """
         return self.catalogue
 
     @abstractmethod
@@ -181,12 +189,13 @@ class StoreBackups(ABC):
 
     @abstractmethod
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Verify a backup by a test restore, and mark it PROVEN.
+        """Verify a backup by restoring it to a temporary location, and mark it PROVEN if that succeeds.
 
-        This includes every check of `verify`, in the same pass, so that the backup is downloaded once.
+        This includes every check of `verify`, in the same pass, so that the backup is downloaded only once.
 
         Raises:
-            TieringError: as `verify`; see `Catalogue.record_check` for the errors that leave the state unchanged.
+            TieringError: The test restore failed. The backup is marked FAILED, unless the error says nothing about the
+                backup's data (see `Catalogue.record_check`).
         """
 
     @abstractmethod
@@ -202,7 +211,7 @@ class StoreBackups(ABC):
         """
 
     def backup_id_for(self, at: datetime, place: str) -> str:
-        """Return the ID of the backup that `recover` starts from."""
+        """Return the ID of the backup that a recovery to time `at` would restore."""
         return self.newest_entry(at).backup.backup_id
 
     def check_recovery(self, at: datetime, place: str) -> list[str]:
@@ -227,14 +236,23 @@ class StoreBackups(ABC):
 
     @abstractmethod
     def restore_to_scratch(self, at: datetime) -> AbstractContextManager[RestoredStore]:
-        """Restore to a point in time on isolated scratch servers, which are stopped on exit. Raises as `restore`."""
+        """Restore the data as of time `at` to an isolated temporary server, which is stopped after the `with` block.
+
+        This raises the same errors as `restore`.
+        """
 
     @abstractmethod
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """Run the store's consistency checks on a scratch restore, and compare it with what the backup recorded."""
+        """Check the consistency of data that was restored to a temporary server, and return the defects found.
+
+        The data is also compared with what the backup recorded.
+        """
 
     def heartbeats(self, restored: RestoredStore, site: Mapping[str, str]) -> list[Beat] | None:
-        """Read the heartbeats of a scratch restore; return None if this store has none."""
+        """Read the heartbeat records from a temporary restore, to measure how much recent data it lacks.
+
+        Tiering writes a heartbeat to production once a second. Return None if this kind of system has no heartbeats.
+        """
         return None
 
     def shapes(self, restored: RestoredStore, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
@@ -262,7 +280,7 @@ class StoreBackups(ABC):
         return past_entries
 
     def window(self) -> Window:
-        """Return the recovery window. A store without WAL or oplog can be restored only to its snapshots.
+        """Return the period to which this source can be restored. Without WAL or oplog, only backup times qualify.
 
         Raises:
             NotFound: there is no usable backup.
@@ -271,18 +289,21 @@ class StoreBackups(ABC):
         return Window(self.store, self.source, moments[0], moments[-1], moments)
 
     def timelines(self) -> Timelines:
-        """Describe the branches of the source's history. A store without WAL or oplog has none."""
+        """Return the server's timelines, which are the branches that restores have created in its history.
+
+        A system without a WAL or an oplog has no timelines.
+        """
         return Timelines(self.subject, ())
 
     def clusters(self) -> ArchivedClusters | None:
-        """Describe the source's PostgreSQL clusters; return None unless there are several."""
+        """Describe the PostgreSQL clusters backed up under this source name; return None if there is only one."""
         return None
 
     def choose_cluster(self, at: datetime | None) -> str:
-        """Return the ID of the PostgreSQL cluster to recover production from at time `at` (None means latest).
+        """Return the ID of the PostgreSQL cluster whose backups can recover production to time `at` (None is latest).
 
         Raises:
-            NotFound: the operator has to name it.
+            NotFound: The cluster cannot be chosen automatically, so the operator has to name it.
         """
         return ""
 
@@ -350,7 +371,7 @@ def side_copy_error(store: StoreName, source: str) -> PermanentError:
 
 
 def with_outcome(error: TieringError, outcome: str) -> TieringError:
-    """Return a copy of a restore's error whose hint ends with the state of the destination."""
+    """Return a copy of an error with `outcome` appended to its hint, to say what a failed restore left behind."""
     extended = copy(error)
     extended.hint = f"{error.hint} {outcome[0].upper()}{outcome[1:]}.".lstrip()
     extended.args = (*error.args[:3], extended.hint)

@@ -39,12 +39,12 @@ _TAKEN_OVER = "the lease expired, and another process took it over"
 
 @dataclass
 class BackupLease:
-    """An exclusive lease that lasts as long as it is renewed.
+    """An exclusive lock on one server's backups, which expires unless its holder keeps renewing it.
 
     Attributes:
-        epochs: the epochs of the leased resource, such as one source of a store.
-        owner: a description of the holder, shown to processes that are refused.
-        epoch: increases with every holder.
+        epochs: The records, in the backup repository, of the lock's successive holders.
+        owner: A description of the holder, which is shown to processes that cannot get the lock.
+        epoch: The holder's sequence number, which increases with every new holder.
     """
 
     epochs: EpochLog
@@ -74,12 +74,14 @@ class BackupLease:
         return next(self.epochs.records.list_objects(self.epochs.epoch_prefix(self.epoch) + HELD)).modified_at
 
     def close_epoch(self) -> None:
-        """Close this holder's epoch, to win the right to an action that only one holder may take, such as publishing.
+        """End this holder's term (epoch) of the lease, which confirms that no other process has taken the lease over.
 
-        If this holder has already closed its epoch, it first acquires the next epoch.
+        Only one process can end a given epoch, so this is called just before an action that only one holder may take,
+        such as adding a backup to the catalogue. If this holder has already ended its epoch, it first acquires the next
+        epoch.
 
         Raises:
-            LeaseHeld: another process closed it.
+            LeaseHeld: Another process has taken the lease over.
         """
         with self._lock:
             if not self._is_open:
@@ -223,9 +225,9 @@ def _await_renewal_or_expiry(epochs: EpochLog, expires_after: timedelta) -> None
 
 
 def _free_epoch(epochs: EpochLog, expires_after: timedelta, outage_max: timedelta) -> int:
-    """Return the epoch number for a new holder; raise LeaseHeld if the lease is in use.
+    """Return the sequence number (epoch) for the next holder of a lease; raise LeaseHeld if the lease is in use.
 
-    If the previous lease has expired, its epoch is closed first.
+    If the previous holder's lease has expired, it is first marked as ended.
     """
     epoch, objects = epochs.newest_epoch()
     if objects and CLOSED not in objects:
@@ -252,7 +254,7 @@ def _await_late_renewal(epochs: EpochLog, epoch: int, expires_after: timedelta) 
 
 
 def _find_holder(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str | None:
-    """Describe an epoch's holder; return None if the epoch is closed or has expired, or if the holder has exited."""
+    """Describe the process that holds a lease; return None if the lease is over or the process is gone."""
     state = epochs.read_state(epoch)
     silent_for = state.time_since_renewal()
     if silent_for is None or CLOSED in state.objects or silent_for >= expires_after:

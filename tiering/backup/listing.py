@@ -29,7 +29,10 @@ CHANGES = "changes."
 def put_listing(
     vault: Vault, prefix: str, table: Sequence[StoredObject], lines: Iterable[object]
 ) -> tuple[StoredObject, ...]:
-    """Store a listing. The chunk table has no hashes, because a chunk's authenticated name is its hash."""
+    """Upload a backup's table of contents: the list of its data chunks, followed by one JSON line for each file.
+
+    No hashes are stored for the chunks, because each chunk's name is already its hash.
+    """
     body = io.BytesIO()
     body.write(json.dumps([(chunk.name, chunk.size_bytes, chunk.stored_bytes) for chunk in table]).encode())
     for line in lines:

@@ -31,7 +31,7 @@ SHARED_DISK_HINT = (
     "Put the backups in a directory on another disk (TIERING_BACKUP_DIR) or at another S3 endpoint "
     "(TIERING_BACKUP_S3_URL). For the steps, run `tiering backups copy --help`."
 )
-"""The remedy for `shared_disk_warning`."""
+"""The advice that is shown when the backups are stored on the same disk as the data."""
 
 _NOT_COPIED = (LEASES, ".tiering-mirror/")
 _MEMORY_BYTES = 4 << 20
@@ -39,7 +39,7 @@ _MEMORY_BYTES = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class VaultCopyResult:
-    """The result of a copy: the objects and bytes that were written, and the objects that were there already."""
+    """Counts from copying backups to another location: objects and bytes written, and objects already `present`."""
 
     objects: int
     size_bytes: int
@@ -108,7 +108,7 @@ def _is_local_url(url: str) -> bool:
 def copy_backups(
     source: BackupObjects, target: BackupObjects, scratch_dir: Path | None, progress: Callable[[int], None]
 ) -> VaultCopyResult:
-    """Prepare `target`, and copy to it every object that it lacks. Idempotent; nothing is deleted or decrypted.
+    """Copy all backup objects that `target` lacks from `source`. Safe to repeat; nothing is deleted or decrypted.
 
     Raises:
         BadArgument: both are the same location, or one directory contains the other.
@@ -149,7 +149,10 @@ def _ordered_batches(stats: Sequence[ObjectStat]) -> Iterator[list[ObjectStat]]:
 def _copy_object(
     source: BackupObjects, target: BackupObjects, scratch_dir: Path | None, stat: ObjectStat
 ) -> int | None:
-    """Copy one object and return its size; None if it has expired, or was copied, since the listing."""
+    """Copy one backup object to another location, and return its size.
+
+    Return None if the object has been deleted from the source, or already exists in the target.
+    """
     with tempfile.SpooledTemporaryFile(_MEMORY_BYTES, dir=str(scratch_dir) if scratch_dir else None) as spool:
         file = cast(IO[bytes], spool)
         try:

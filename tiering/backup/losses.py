@@ -37,10 +37,13 @@ The counts of the other stores do not lag.
 
 
 def record_losses(settings: Settings, vault: Vault, entries: Sequence[CatalogueEntry], now: datetime) -> None:
-    """Compare a source's backups, given oldest first, and record each large loss of data. Idempotent.
+    """Compare consecutive backups of one source, and record each case in which most of the data disappeared.
+
+    `entries` must be ordered oldest first. A loss that is already recorded is not recorded again.
 
     Raises:
-        StoreUnavailable: the source has shrunk, and the ledger cannot say whether moves explain that.
+        StoreUnavailable: The data has shrunk, and Tiering's metadata tables cannot be reached to see whether Tiering
+            itself moved the data.
     """
     if not entries or entries[0].backup.store not in UNITS:
         return
@@ -58,7 +61,7 @@ def record_losses(settings: Settings, vault: Vault, entries: Sequence[CatalogueE
 
 
 def list_open_losses(vault: Vault, store: StoreName | None = None, source: str | None = None) -> list[ContentLoss]:
-    """List the losses that nobody has accepted."""
+    """List the large data losses that were detected between backups and that no operator has acknowledged yet."""
     records = _list_records(vault, f"loss/{store}/" if store else "loss/")
     return [loss for loss in records[_FOUND] if loss not in records[_ACCEPTED] and source in (None, loss.source)]
 
@@ -96,7 +99,7 @@ def _main_parts(settings: Settings, store: StoreName) -> set[str]:
 
 
 def _sum_moved(settings: Settings, store: StoreName, since: datetime) -> int:
-    """Return how many rows (for the lake, bytes) Tiering itself may have removed from a store since `since`."""
+    """Return how many rows (for S3, bytes) Tiering's own moves may have removed from a store since `since`."""
     if store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION):
         return 0
     if store is StoreName.POSTGRESQL:

@@ -34,7 +34,10 @@ class BackupOverview:
 
 
 def read_backup_overview(store: StoreName | None, now: datetime) -> BackupOverview:
-    """Describe the backups of one store or of all. With only the recovery kit, there is no schedule."""
+    """Collect what `tiering backups` shows about the backups of one kind of system, or of all if `store` is None.
+
+    If only the backups' location and key are configured, the result does not say which backups are due.
+    """
     kit = load_recovery_settings()
     strategy = None
     with suppress(errors.SettingsError):

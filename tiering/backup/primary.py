@@ -41,12 +41,12 @@ def confirm_primary(catalogue: Catalogue, store: StoreName, source: str, incarna
 
 
 def is_confirmed(catalogue: Catalogue, store: StoreName, source: str, incarnation: str) -> bool:
-    """Return whether `incarnation` is the server history last confirmed as primary, even if it has no backup yet."""
+    """Return whether `incarnation` is the ID of the server that was last confirmed as the production server."""
     return _read_last_confirmation(catalogue, store, source)[1] == incarnation
 
 
 def empty_server_error(store: StoreName, source: str) -> PermanentError:
-    """Build the error for a new server that lacks the primary's data, as after a lost volume."""
+    """Build the error that refuses to back up a new, empty server in place of one whose disk may have been lost."""
     cause = (
         "the server is new and started without the data that the existing backups contain, so Tiering does not add "
         "it to those backups"
@@ -59,9 +59,10 @@ def empty_server_error(store: StoreName, source: str) -> PermanentError:
 
 
 def record_primary(catalogue: Catalogue, store: StoreName, source: str) -> None:
-    """Record the primary's cluster before any backup expires.
+    """Record which database cluster is production, before the retention job deletes any backup.
 
-    Without a confirmation, the oldest backup determines the primary. After an expiry, that may be a stray cluster's.
+    Without this record, the cluster of the oldest backup counts as production. Once old backups are deleted, that could
+    be another cluster, such as a staging server.
     """
     clusters = clusters_by_incarnation([entry.backup for entry in catalogue.readable_entries(store, source)])
     primary = find_primary(catalogue, store, source)

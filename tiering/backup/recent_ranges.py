@@ -13,7 +13,7 @@ COUNT_MAX = 10_000
 
 
 class RecentRanges:
-    """A bounded, thread-safe cache of recently uploaded WAL or oplog ranges, keyed by object name."""
+    """A bounded, thread-safe cache of recently uploaded pieces of WAL or oplog, keyed by object name."""
 
     def __init__(self, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self._contents: OrderedDict[str, bytes] = OrderedDict()

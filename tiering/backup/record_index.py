@@ -17,11 +17,14 @@ from tiering.errors import CorruptCopy, KeyMissing, NotFound
 from tiering.model.backup import Backup, StoreName
 
 INDEXED_MIN = 24
-"""The minimum number of records for which an index is used. Fewer records are read individually."""
+"""The number of backups from which their metadata is cached in one index object, instead of read one by one."""
 
 
 def write_index(vault: Vault, store: StoreName, source: str, backups: Sequence[Backup]) -> list[str]:
-    """Store a new index of a source's backups, and return the names of the old indexes for the caller to delete."""
+    """Store the metadata of all of a source's backups in one index object, so that they can be listed quickly.
+
+    Return the names of the previous index objects, which the caller should delete.
+    """
     prefix = f"index/{store}/{source}/"
     # The listing precedes the write, so that the new index is not among the names that the caller deletes.
     old_names = [stat.key for stat in vault.list_objects(prefix)]

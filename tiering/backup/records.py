@@ -19,7 +19,7 @@ UPLOADED = "UPLOADED"
 
 
 def record_prefix(store: StoreName, source: str, backup_id: str) -> str:
-    """Return the key prefix of a backup's records."""
+    """Return the S3 key prefix under which a backup's metadata and verification results are stored."""
     return f"{RECORDS_PREFIX}{store}/{source}/{backup_id}/"
 
 
@@ -34,7 +34,7 @@ def backup_to_json(backup: Backup) -> bytes:
 
 
 def _parse_stored_object(fields: Mapping[str, Any], name: str) -> StoredObject:
-    """Parse the description of an object, and reject sizes that the vault would not read."""
+    """Parse the name, sizes and hash of one backup object from JSON; raise if a size exceeds the safety limits."""
     stored = StoredObject(**fields)
     for size, limit in (
         (stored.stored_bytes, STORED_BYTES_MAX),

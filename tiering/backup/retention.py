@@ -1,8 +1,10 @@
-"""Delete expired backups and the leftovers of crashed ones. No other module deletes backups.
+"""Delete expired backups, and the partial data of backups that crashed. No other module deletes backups.
 
-A backup is first marked REMOVED, which hides it. Then its data is deleted, then its records, and the mark last, so a
-run that is killed at any point can be resumed. Retention takes the same lease as a backup, and waits for it once the
-other sources are done.
+A backup is first marked REMOVED, which hides it. Then its data is deleted, then its metadata, and finally the REMOVED
+marker, so a run that is killed at any point can be resumed.
+
+Retention takes the same lease (lock) as a backup of the server does. If a backup is running, retention handles the
+other servers first and then waits.
 """
 
 from __future__ import annotations
@@ -45,19 +47,19 @@ from tiering.stores.epochs import past_epoch_names
 log = logging.getLogger(__name__)
 
 LEFTOVER_AFTER = timedelta(days=2)
-"""The age at which objects without a backup record count as leftovers. No backup takes this long."""
+"""The age after which uploaded data that belongs to no finished backup is deleted. No backup takes this long."""
 
 _DELETE_BATCH = 500
 
 
 @dataclass(frozen=True, slots=True)
 class RetentionResult:
-    """What retention did, or would do, for one source.
+    """What the retention job deleted, or would delete, from the backups of one server or directory.
 
     Attributes:
-        plan: the decision and its reasons for each backup and each WAL or oplog range.
-        leftovers: objects of backups that were never published, and unreferenced chunks.
-        skipped: why the plan was not applied, if it was not.
+        plan: For each backup and each piece of WAL or oplog, whether it is kept and why.
+        leftovers: The objects of backups that never finished, and the data chunks that no backup uses.
+        skipped: The reason why the plan was not applied, or "".
     """
 
     plan: RetentionPlan
@@ -93,13 +95,13 @@ def expire_backups(
     progress: Callable[[int], None] = lambda _: None,
     expire_unreadable: bool = False,
 ) -> list[RetentionResult]:
-    """Evaluate the retention rules for every source in the catalogue, and with `apply` delete what has expired.
+    """Decide which backups have expired under the retention rules, and delete them if `apply` is set.
 
-    Idempotent, and safe to run at any time. A store that the strategy does not mention keeps everything. Backups whose
-    key is missing are kept, unless `expire_unreadable` is set.
+    This is safe to repeat, and to run at any time. Nothing is deleted for a system that `strategy` does not mention.
+    Backups whose encryption key is missing are kept, unless `expire_unreadable` is set.
 
     Raises:
-        NoProgress: a backup held its source for longer than `Catalogue.lease_wait_max`.
+        NoProgress: A running backup held the lock for longer than `Catalogue.lease_wait_max`.
     """
     started_at = time.monotonic()
     run = _RetentionRun(catalogue, now, progress, expire_unreadable, ledger_rules=strategy.of(StoreName.POSTGRESQL))
@@ -184,9 +186,10 @@ def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> Re
 
 
 def _list_reached_ids(run: _RetentionRun, ledger_entries: Sequence[CatalogueEntry]) -> list[set[str]]:
-    """For each other source, return the IDs of the full ledger backups to whose times it can be restored.
+    """Find the PostgreSQL backups to whose times the other systems can be restored too.
 
-    The ledger is Tiering's own set of tables in PostgreSQL.
+    `ledger_entries` are the backups of the PostgreSQL server that holds Tiering's metadata. The result has a set of IDs
+    of these backups for each other server or directory.
     """
     fulls = [entry.backup for entry in ledger_entries if entry.backup.kind is BackupKind.FULL]
     if not fulls:
@@ -204,9 +207,10 @@ def _list_reached_ids(run: _RetentionRun, ledger_entries: Sequence[CatalogueEntr
 
 
 def _list_ledger_backups(run: _RetentionRun, store: StoreName, source: str) -> list[Backup]:
-    """List the weekly, monthly and yearly backups of the PostgreSQL server that holds Tiering's ledger.
+    """List the weekly, monthly and yearly backups of the PostgreSQL server that holds Tiering's metadata.
 
-    The given source must remain restorable to their times. The list is empty for the ledger's own source.
+    The given source must stay restorable to the times of these backups. The list is empty if the source is that
+    PostgreSQL server itself.
     """
     rules = run.ledger_rules
     if not rules or not rules.long_term or (store is rules.store and source in LEDGER_SOURCES):
@@ -224,7 +228,10 @@ def _list_ledger_backups(run: _RetentionRun, store: StoreName, source: str) -> l
 
 
 def _record_run(run: _RetentionRun, strategy: StoreStrategy, plan: RetentionPlan) -> None:
-    """Record the facts that later runs cannot derive from the remaining backups."""
+    """Before backups are deleted, record what later retention runs could not tell from the remaining backups.
+
+    This includes the time of this run, the start of the recovery window, and which cluster is production.
+    """
     catalogue = run.catalogue
     source_key = (plan.store, plan.source)
     clock = ClockRecords(catalogue.vault, *source_key)
@@ -253,7 +260,7 @@ def _read_forks(run: _RetentionRun, store: StoreName, source: str) -> dict[tuple
 
 
 def _find_leftovers(run: _RetentionRun, store: StoreName, source: str) -> Iterable[str]:
-    """Yield the objects of old backups that were never published."""
+    """Yield the keys of the objects that backups left behind when they crashed, once these are two days old."""
     known_ids = {listed.backup_id for listed in run.catalogue.list_backups(store, source) if listed.exists}
     cutoff = run.now - LEFTOVER_AFTER
     for stat in run.catalogue.vault.list_objects(f"backups/{store}/{source}/"):
@@ -318,7 +325,7 @@ def _apply_plan(run: _RetentionRun, result: RetentionResult) -> RetentionResult:
 
 
 def _delete_backup(run: _RetentionRun, listed: ListedBackup) -> int:
-    """Delete a backup that is marked REMOVED: first its data, then its records, then the mark."""
+    """Delete a backup that is marked REMOVED, and return the bytes freed. The marker itself is deleted last."""
     vault = run.catalogue.vault
     objects = list(vault.list_objects(listed.prefix))
     _delete_objects(run, [stat.key for stat in objects])

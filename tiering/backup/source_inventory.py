@@ -57,9 +57,9 @@ def save_source_inventory(vault: Vault, backup: Backup, before: SourceReading, a
 
 
 def load_last_reading(vault: Vault, backup: Backup) -> SourceReading | None:
-    """Return the table sizes recorded after a pgBackRest backup, or None.
+    """Return the table sizes that were measured after a pgBackRest backup, or None.
 
-    They serve as the "before" reading for the next backup that is taken outside Tiering.
+    The next backup that is taken outside Tiering uses them as the sizes from before that backup.
     """
     lines = _read_lines(vault, backup, "last_reading")
     return SourceReading({name: SourceItem(*item) for name, item in lines}) if lines else None
@@ -68,12 +68,13 @@ def load_last_reading(vault: Vault, backup: Backup) -> SourceReading | None:
 def compare_with_source(
     vault: Vault, backup: Backup, restored: Mapping[str, int], noun: str, unchecked: Sequence[str] = ()
 ) -> dict[str, object]:
-    """Compare the amounts in a test restore with the source inventory, and return the details to record.
+    """Check that a test restore contains everything that the source had during the backup; return the findings.
 
-    `noun` says what the amounts count. `unchecked` describes what the test restore itself had to skip.
+    `restored` has the size of each restored table, collection or file, and `noun` is the unit of these sizes.
+    `unchecked` describes what the test restore itself had to skip.
 
     Raises:
-        VerificationError: the restore lacks something that the source had throughout the backup.
+        VerificationError: The restore lacks something that the source had throughout the backup.
     """
     lines = _read_lines(vault, backup, "expected")
     if lines is None:

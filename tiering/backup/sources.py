@@ -17,13 +17,14 @@ from tiering.settings import Settings
 MAIN = "main"
 POSTGRES_SCHEMES = ("postgresql://", "postgres://")
 NO_URL = SecretStr("")
-"""The URL of a source that is not a server."""
+"""The empty placeholder URL for something that is backed up but is not a server, such as a directory."""
 
 
 def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
-    """Return a store's servers by source name: `main`, or `hot` and `warm` if the tiers use separate servers.
+    """Return the URLs of the configured servers of one kind, such as PostgreSQL, keyed by their name in backups.
 
-    A store that is not configured has no source. One that is not a server has a single source with an empty URL.
+    The name is `main`, or `hot` and `warm` if the two tiers use separate servers. The result is empty if the system is
+    not configured. Files and buckets have the single name `main`, with an empty URL.
     """
     if store is StoreName.POSTGRESQL:
         from tiering.backup.stores.postgres.wal import addresses_of
@@ -43,7 +44,10 @@ def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
 
 
 def sources_to_back_up(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
-    """Return `sources_of`, plus the MongoDB server of TradingAgents-CN if that is a separate server."""
+    """Return the URLs of all servers of one kind that are backed up, keyed by their name in backups.
+
+    Unlike `sources_of`, this includes the MongoDB server of TradingAgents-CN if that is a separate server.
+    """
     sources = sources_of(settings, store)
     if store is StoreName.MONGODB and settings.platform_url:
         from tiering.stores.mongo.server.connection import url_addresses

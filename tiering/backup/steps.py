@@ -46,11 +46,12 @@ def newest_by_kind(listing: Iterable[ListedBackup]) -> dict[BackupKind, ListedBa
 
 @dataclass(frozen=True)
 class BackupSteps:
-    """Takes and checks backups in one backup repository. `api.py` documents the errors.
+    """Takes, verifies and test-restores backups in one backup repository, for commands and Prefect flows.
 
     Attributes:
-        scheduled_at: the earliest date for a backup. Otherwise a run that starts early would count as missed.
-        reads_all: see `StoreBackups`.
+        scheduled_at: When the run was scheduled. Backups are never dated earlier, or an early run would count as
+            missed.
+        reads_all: Whether verification also rereads the deduplicated chunks that were verified with earlier backups.
     """
 
     settings: Settings
@@ -59,7 +60,7 @@ class BackupSteps:
     reads_all: bool = False
 
     def make_primary(self, store: StoreName, source: str) -> None:
-        """Record that a server, which is a side copy or a new cluster, has replaced the primary."""
+        """Record that the configured server, a restored copy or a new cluster, now is the production server."""
         from tiering.stores.owner.guard import standalone_guard
         from tiering.stores.owner.plan import VAULT
 
@@ -69,7 +70,10 @@ class BackupSteps:
             api.backups_to_take(self.settings, self.catalogue, store, source).make_primary(url)
 
     def take(self, store: StoreName, kind: BackupKind, source: str, progress: Progress = no_progress) -> Backup:
-        """Take a backup of one source. If the lease is held, a full backup waits, and other kinds raise LeaseHeld."""
+        """Take a backup of one server or directory.
+
+        If another backup of it is running, a full backup waits for that backup, and any other kind raises LeaseHeld.
+        """
 
         def take_now() -> Backup:
             return api.take_backup(self.settings, self.catalogue, store, kind, source, self._now(), progress)
@@ -79,7 +83,7 @@ class BackupSteps:
         return backup
 
     def take_if_changed(self, store: StoreName, source: str, *, proof: bool = False) -> Backup | None:
-        """Take a snapshot of files; return None if it would equal the newest one."""
+        """Back up the application's files or the configuration; return None if nothing has changed."""
         backup = api.take_if_changed(self.settings, self.catalogue, store, source, self._now(), proof=proof)
         if backup:
             self._record_losses(store, source)
@@ -125,7 +129,11 @@ class BackupSteps:
                 raise
 
     def prove_newest(self, store: StoreName, kind: BackupKind, source: str) -> Backup | None:
-        """Test-restore the newest backup of a kind; return None if it has passed already, or is superseded."""
+        """Test-restore the newest backup of this kind, and return that backup.
+
+        Return None if there is no such backup, if it has already passed a test restore, or if it is an incremental
+        backup that is older than the newest full backup.
+        """
         rules = api.read_strategy(self.settings).of(store)
         if rules and rules.is_followed:  # pgBackRest may have expired the newest backup on record
             self.take(store, BackupKind.FULL, source)

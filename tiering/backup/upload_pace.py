@@ -25,9 +25,9 @@ from tiering.settings import Settings, read_policies
 log = logging.getLogger(__name__)
 
 BUSY_SECONDS = 10.0
-"""How long after a real write heartbeats are still uploaded immediately.
+"""For how long after an application's write the archiver still uploads Tiering's heartbeat records at once.
 
-A point in time becomes recoverable only when a later commit is archived.
+The time of that write becomes recoverable only when a later commit, such as a heartbeat, is archived.
 """
 
 _SILENCE_SECONDS = 3.0
@@ -36,7 +36,10 @@ _RETRY_SECONDS = 5.0
 
 
 class UploadPace:
-    """Decides when one archiver may delay an upload. Without settings, no upload is delayed."""
+    """Decides when a WAL or oplog archiver may delay an upload to save requests, because the database is idle.
+
+    If no settings are given, uploads are never delayed.
+    """
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.interval_seconds = settings.archive_interval_seconds if settings else None
@@ -49,16 +52,16 @@ class UploadPace:
 
     @property
     def has_heartbeats(self) -> bool:
-        """Whether heartbeats are arriving."""
+        """Whether the archiver has seen one of Tiering's once-a-second heartbeat writes in the last few seconds."""
         return time.monotonic() - self._heartbeat_at < _SILENCE_SECONDS
 
     @property
     def is_busy(self) -> bool:
-        """Whether this archiver has just had a real write."""
+        """Whether the archiver has recently seen a write by the application, not only Tiering's heartbeats."""
         return time.monotonic() - self._write_at < BUSY_SECONDS
 
     def record_activity(self, *, is_urgent: bool, has_heartbeat: bool) -> None:
-        """Record what the archiver has received."""
+        """Note whether newly received WAL or oplog contains an application's write (`is_urgent`) or a heartbeat."""
         if is_urgent:
             self._write_at = time.monotonic()
         if has_heartbeat:

@@ -35,7 +35,10 @@ _SHORTAGE_HINT = (
 
 
 def is_inconclusive(error: errors.TieringError) -> bool:
-    """Return whether the check could not run: an outage, a timeout, or something that this machine lacks."""
+    """Return whether an error means that a backup could not be checked, rather than that the backup is bad.
+
+    Examples are an outage, a timeout, or a program that this machine lacks.
+    """
     # Of the servers that raise StackError, only Redis starts on a backup's files. So only its load errors show damage.
     if isinstance(error, StackError):
         return not (error.subject == "scratch Redis" and _REDIS_LOAD_ERROR.match(error.cause))
@@ -52,7 +55,7 @@ def puts_in_doubt(error: errors.TieringError) -> bool:
 
 
 def find_shortage(error: errors.TieringError) -> errors.StoreFull | None:
-    """Return the error as StoreFull if a program or a scratch server ran out of a resource, or was killed."""
+    """Convert an error to StoreFull if its message shows a lack of disk space, memory or processes; else None."""
     if _SHORTAGE.search(error.cause):
         return errors.StoreFull(error.operation, error.subject, error.cause, _SHORTAGE_HINT)
     return None

@@ -58,7 +58,7 @@ CONFIGURATION_FILES = (
     "infra/grafana/**/*",
     "infra/prometheus/**/*",
 )
-"""Patterns relative to the project directory. Missing files are skipped."""
+"""Glob patterns for the files that a configuration backup includes, relative to the project directory."""
 
 INSTALLATION_PREFIX = "installation/"
 INSTALLATION_FILES = ("prefect.yaml", "deployments/automations.yaml")
@@ -93,7 +93,11 @@ class FileBackups(StoreBackups):
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Restore to a temporary directory, read it, and compare it with the snapshot's digest and its source."""
+        """Test a file backup by restoring it to a temporary directory.
+
+        The restored files must match the backup's checksum, and the list of files that the source had during the
+        backup.
+        """
         vault = self.catalogue.vault.for_one_check()
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, self._open_scratch_dir() as into:
             try:
@@ -123,7 +127,11 @@ class FileBackups(StoreBackups):
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """Restore a snapshot. An existing directory is moved aside once its replacement is complete."""
+        """Restore the files as they were at time `at` into the directory `place`.
+
+        If that directory has contents, approval is required, and the old directory is renamed only after the restore
+        has finished.
+        """
         request = RestoreRequest(LATEST, place, at, backup_id=self.newest_entry(at).backup.backup_id)
         if not (occupant := self.describe_contents(place)):
             return self.restore(request)
@@ -172,7 +180,7 @@ class FileBackups(StoreBackups):
 
 
 class ApplicationDataBackups(FileBackups):
-    """The snapshots of `TIERING_APP_DATA_DIR`."""
+    """Backs up and restores the application's data directory, which `TIERING_APP_DATA_DIR` names."""
 
     store = StoreName.APPLICATION_DATA
 

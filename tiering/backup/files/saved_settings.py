@@ -27,7 +27,7 @@ Someone who can read one backup must not get the keys to other backups, or the k
 
 
 def collect_settings() -> tuple[str, list[str]]:
-    """Return the effective settings as `.env` text, and a description of each setting that was omitted."""
+    """Return the effective settings as the text of a `.env` file, and a description of each omitted setting."""
     file_values, _ = read_variables()
     exported = _select_settings(inherited_environment())
     overrides = {name: value for name, value in exported.items() if value != file_values.get(name, "")}

@@ -54,7 +54,7 @@ class SnapshotSources:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotEntry:
-    """A file, directory or symbolic link in a snapshot, with the location of its bytes."""
+    """A file, directory or symbolic link in a file backup, with the chunks in which its contents are stored."""
 
     node: TreeNode
     pieces: tuple[ChunkRange, ...] = ()
@@ -122,7 +122,7 @@ def take_snapshot(
 def backup_if_changed(
     catalogue: Catalogue, store: StoreName, sources: SnapshotSources, now: datetime, *, source: str = "main"
 ) -> Backup | None:
-    """Take a snapshot, or return None if it would equal the newest usable one."""
+    """Back up the files unless they are identical to the newest usable backup, in which case return None."""
     snapshots = (
         entry.backup for entry in catalogue.newest_first(store, source) if entry.state is not BackupState.FAILED
     )
@@ -133,7 +133,7 @@ def backup_if_changed(
 
 
 def read_nodes(sources: SnapshotSources) -> list[TreeNode]:
-    """Read and hash the sources without storing anything."""
+    """Read and hash all files that a backup would include, and return their descriptions. Nothing is uploaded."""
     stream = SourceStream(sources)
     for _ in stream.blocks():
         pass
@@ -141,12 +141,12 @@ def read_nodes(sources: SnapshotSources) -> list[TreeNode]:
 
 
 class SourceStream:
-    """Concatenates the files of a snapshot into one byte stream, and records where each file starts.
+    """Concatenates the files of a backup into one byte stream, and records where each file starts.
 
     Attributes:
-        nodes: each node that was read, with its offset in the stream.
-        torn: files that kept changing.
-        skipped: the number of devices, sockets and pipes.
+        nodes: Each file, directory or link that was read, with its offset in the stream.
+        torn: The paths of the files that kept changing while they were read.
+        skipped: The number of devices, sockets and pipes, which are not backed up.
     """
 
     def __init__(self, sources: SnapshotSources, progress: Progress = no_progress) -> None:
@@ -160,7 +160,10 @@ class SourceStream:
         self._made: set[str] = set()
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield the stream. The attributes are complete once it is exhausted."""
+        """Yield the concatenated contents of all files in blocks.
+
+        The attributes `nodes`, `torn` and `skipped` are complete only after the last block.
+        """
         # Any top-level name adds the root directory, which even an empty snapshot needs.
         self._make_parents("x")
         for path, root in sorted(self._sources.trees.items()):
@@ -223,7 +226,7 @@ class SourceStream:
         self.nodes.append((offset + file.begin, file.node))
 
     def _make_parents(self, path: str) -> None:
-        """Add the parent directories of a path that are not part of any tree."""
+        """Add entries for the parent directories of `path` to the backup, unless they are backed up anyway."""
         parts = path.split("/")[:-1]
         for parent in ["", *("/".join(parts[: end + 1]) for end in range(len(parts)))]:
             if parent not in self._made and parent not in self._sources.trees:

@@ -46,11 +46,13 @@ Endpoint = tuple[str, SecretStr, SecretStr, str]
 
 
 class LakeBackups(StoreBackups):
-    """The backups of the lake and files buckets.
+    """Backs up and restores the S3 buckets that hold the Parquet files (the lake) and the application's files.
 
-    A destination is an object store, `http://access:secret@host:port`, or `in-place`: the configured lake bucket is
-    then repaired to match its catalog. A target between two inventories is restored from the earlier one. Data archived
-    after that inventory is missing, which the queries of a drill detect.
+    A restore goes either to another object store, given as `http://access:secret@host:port`, or to `in-place`. The
+    latter repairs the configured lake bucket so that it matches the Iceberg catalog.
+
+    A target time between two backups is restored from the earlier backup. Data that was moved to S3 after that backup
+    is then missing, which the queries of a disaster recovery test detect.
     """
 
     store = StoreName.LAKE
@@ -87,9 +89,9 @@ class LakeBackups(StoreBackups):
 
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
-        """Upload an inventory to another object store, or repair the lake bucket in place.
+        """Upload the backed-up S3 objects to another object store, or repair the configured lake bucket in place.
 
-        An upload keeps the objects that already exist. A repair validates them.
+        An upload leaves existing objects unchanged and unchecked. A repair in place checks the existing objects too.
         """
         if request.into == IN_PLACE:
             if request.backup_id:
@@ -124,7 +126,11 @@ class LakeBackups(StoreBackups):
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """Restore the lake. In place, refill each lost bucket, and then repair every object that has an intact copy."""
+        """Restore the S3 buckets as one step of a disaster recovery.
+
+        If `place` is `in-place`, each bucket that has lost all its data is first refilled from a backup. Then every
+        missing or damaged object is repaired, provided that an intact copy exists.
+        """
         if place != IN_PLACE:
             return super().recover(at, place, is_approved=is_approved)
         settings = load_settings()
@@ -196,7 +202,10 @@ class LakeBackups(StoreBackups):
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """Report objects that the backup could not copy. The contents of the others were checked on upload."""
+        """Report a defect if the backup lists S3 objects that it could not copy.
+
+        The contents of all other objects were already checked while they were restored.
+        """
         _, versions = read_inventory(self.catalogue.vault, self.catalogue.entry(restored.backup_id).backup)
         missing = [version for version in versions if version.is_current and version.problem]
         if not missing:
@@ -206,7 +215,7 @@ class LakeBackups(StoreBackups):
 
 
 def buckets_of(settings: Settings) -> dict[str, Bucket]:
-    """Open the configured lake and files buckets, by role."""
+    """Open the S3 bucket for Parquet files (key "lake") and the bucket for the application's files (key "files")."""
     return {"lake": open_bucket(settings, settings.lake_bucket), "files": open_bucket(settings, settings.files_bucket)}
 
 

@@ -1,4 +1,4 @@
-"""Test-restore a lake backup, at a cost that is proportional to its changes since the last PROVEN one."""
+"""Test-restore a backup of the S3 buckets, reading mainly what has changed since the last successful test."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _TABLE_PREFIXES = ("lake/", "iceberg/")
 def prove_inventory(
     catalogue: Catalogue, backup: Backup, details: dict[str, object], *, reads_all: bool, reread_percent: float
 ) -> None:
-    """Assemble the objects from the vault, and check that the tables have all their files.
+    """Test a backup of the S3 buckets: read back its objects, and check that no Iceberg table lacks a file.
 
-    Without `reads_all`, the objects and tables that are unchanged since the last test restore are skipped.
+    Unless `reads_all` is set, objects and tables that are unchanged since the last test restore are skipped.
 
     Raises:
-        NotFound, VerificationError: a copy is damaged, or an object that a table needs is missing or wrong.
+        NotFound, VerificationError: A backed-up object is damaged, or a file that a table needs is missing or wrong.
     """
     catalogue = catalogue.for_one_check()
     vault = catalogue.vault
@@ -60,7 +60,7 @@ def prove_inventory(
 
 
 def _has_known_damage(catalogue: Catalogue, backup: Backup, inventory: Inventory) -> bool:
-    """Return whether the inventory uses a chunk that an earlier check found corrupt.
+    """Return whether a backup of the S3 buckets uses a data chunk that an earlier verification found corrupt.
 
     A test restore that skipped that chunk would pass, and wrongly clear the failure.
     """

@@ -1,4 +1,4 @@
-"""The inventory of a lake backup: every object version, and where in the chunks its contents are."""
+"""The inventory of an S3 bucket backup: a list of every object version, and of the chunks that store its data."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ LAKE = "lake"
 
 @dataclass(frozen=True, slots=True)
 class InventoryVersion:
-    """One object version in an inventory.
+    """One version of an S3 object, as listed in a backup of the buckets.
 
     Attributes:
-        bucket: the bucket's role, "lake" or "files", rather than its name.
-        version_id, etag, size: as reported by the object store.
-        modified_at: when the version became visible, by the store's clock, in ISO format.
-        is_deletion: the version is a delete marker.
-        problem: why the version could not be copied; empty if it was.
-        attributes: its headers, storage class and object lock (`Bucket.read_attributes`); None if not recorded.
+        bucket: Which bucket holds the object, "lake" or "files". This is not the bucket's real name.
+        version_id, etag, size: The values that the object store reported.
+        modified_at: When the version became visible, by the object store's clock, in ISO format.
+        is_deletion: Whether the version is a delete marker.
+        problem: Why the version could not be backed up, or "" if it was backed up.
+        attributes: The version's headers, storage class and object lock, or None if they were not recorded.
     """
 
     bucket: str
@@ -45,23 +45,23 @@ class InventoryVersion:
 
     @property
     def is_current(self) -> bool:
-        """Whether a read of the key returned this version when the inventory was taken."""
+        """Whether this was the S3 object's latest version, and not a delete marker, at the time of the backup."""
         return self.is_latest and not self.is_deletion
 
     @property
     def identity(self) -> tuple[object, ...]:
-        """The key by which a later inventory recognises this version."""
+        """The bucket, key, ETag and size, by which a later backup recognises an object that is already backed up."""
         return self.bucket, self.key, self.etag or self.modified_at, self.size
 
 
 class Inventory(NamedTuple):
-    """Object versions, and the table of chunks that their pieces refer to."""
+    """The S3 object versions in one backup (`versions`), and the data chunks that store their contents (`table`)."""
 
     table: list[StoredObject]
     versions: list[InventoryVersion]
 
     def copy_key(self, version: InventoryVersion) -> tuple[object, ...]:
-        """Return a key that identifies a version and its stored bytes, for comparison between inventories."""
+        """Return a value that is equal in two backups only if they store this object version in the same chunks."""
         pieces = tuple((self.table[piece.chunk].name, piece.begin, piece.length) for piece in version.pieces)
         has_attributes = version.attributes is not None
         return version.identity, version.version_id, version.modified_at, version.sha256, has_attributes, pieces
@@ -87,12 +87,15 @@ class Inventory(NamedTuple):
 
 
 def put_inventory(vault: Vault, prefix: str, inventory: Inventory) -> tuple[StoredObject, ...]:
-    """Store an inventory as a listing, and return its parts."""
+    """Upload the list of S3 objects that a backup contains, and return the objects in which that list is stored."""
     return put_listing(vault, prefix, inventory.table, map(astuple, inventory.versions))
 
 
 def read_inventory(vault: Vault, backup: Backup, seen_ids: Container[object] = ()) -> Inventory:
-    """Read a backup's inventory, as `read_listing` does; raise CorruptCopy if it is damaged."""
+    """Download the list of S3 objects that a backup contains; raise CorruptCopy if the list is damaged.
+
+    If the backup builds on a backup in `seen_ids`, only the changes since that backup are read.
+    """
     table, lines = read_listing(vault, backup, seen_ids)
     try:
         return Inventory(table, [_parse_version(line, len(table)) for line in lines])
@@ -111,7 +114,7 @@ def _parse_version(line: Any, chunk_count: int) -> InventoryVersion:
 
 
 def stream_version(reader: ChunkReader, version: InventoryVersion) -> Iterator[bytes]:
-    """Yield a version's contents from the vault, and then raise CorruptCopy if their size or hash is wrong."""
+    """Yield the backed-up contents of an S3 object, and then raise CorruptCopy if their size or hash is wrong."""
     digest = hashlib.sha256()
     size = 0
     for block in reader.read(version.pieces):

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 def repack_chunks(
     vault: Vault, writer: ChunkWriter, inventory: Inventory, progress: Progress
 ) -> tuple[Inventory, list[str]]:
-    """Rewrite each partly used chunk without its unused bytes.
+    """Rewrite the backup chunks that still contain bytes of deleted S3 objects, leaving those bytes out.
 
     Return the updated inventory, and the names of the chunks that could not be read.
     """

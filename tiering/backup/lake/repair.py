@@ -1,6 +1,6 @@
-"""Repair missing or damaged lake objects from an older S3 version, another region or a backup.
+"""Repair missing or damaged Parquet and Iceberg files from an older S3 version, another region or a backup.
 
-A copy is used only if it has the hash that the ledger has recorded, so it does not matter who wrote it.
+A copy is used only if it has the hash that Tiering's metadata tables record, so it does not matter who wrote the copy.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ _UNUSABLE = (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive, errors.K
 _UNREACHABLE = (errors.TransientError, errors.AccessDenied, errors.SettingsError)
 
 Download = Callable[[IO[bytes]], Mapping[str, str] | None]
-"""Writes a copy's bytes to a file, and returns its attributes (`Bucket.read_attributes`)."""
+"""A function that downloads a copy of an S3 object to a file, and returns its headers, storage class and lock."""
 Candidates = Iterator[tuple[LiveObject, Download]]
 
 
 @dataclass
 class ObjectRepair:
-    """Finds intact copies of damaged lake objects, and writes them back to the bucket.
+    """Finds intact copies of damaged Parquet and Iceberg files, and writes them back to the S3 bucket.
 
     A dry run finds and verifies the copies, but writes nothing.
 
     Attributes:
-        sources: location → where its intact copy came from.
-        unreachable: the places that could not be searched.
+        sources: Maps the location of each repaired file to the place where its intact copy was found.
+        unreachable: The places that could not be searched, such as another region or the backup repository.
     """
 
     stores: Stores
@@ -112,7 +112,7 @@ class ObjectRepair:
         return ((live, partial(download, live)) for live in to_repair)
 
     def _vault_copies(self, to_repair: Sequence[LiveObject]) -> Candidates:
-        """Yield candidate copies of the objects from the lake backups, newest first.
+        """Yield the backed-up copies that could replace these damaged S3 objects, newest backup first.
 
         The search for an object ends at a backup that predates the object and does not list it.
         """
@@ -143,7 +143,10 @@ class ObjectRepair:
                     del by_key[key]
 
     def _put_copy(self, live: LiveObject, file: IO[bytes], attributes: Mapping[str, str] | None, origin: str) -> bool:
-        """Write the copy, unless the object has been superseded meanwhile: an erasure may just have deleted it."""
+        """Upload an intact copy over a damaged S3 object, and return whether it was uploaded.
+
+        Nothing is uploaded if the object is no longer in use, because an erasure may just have deleted it on purpose.
+        """
         stores = self.stores
         with stores.warm.transaction("repair", live.location) as connection:
             # Erasures and lake commits take this lock too, so neither can supersede the object after the check.

@@ -1,8 +1,8 @@
-"""Repair the lake bucket in place, so that every object that its catalog references is present and intact.
+"""Repair the S3 bucket with the Parquet files, so that every file that Tiering refers to exists and is intact.
 
-The catalog pointers and the ledger are restored with PostgreSQL. Each object that they reference is searched for in the
-bucket, then among its older versions, then in the vault. Nothing is written until the search has finished.
-Unreferenced objects are left for the sweep to delete.
+The Iceberg catalog and Tiering's metadata tables, which say which files are needed, are restored with PostgreSQL. Each
+needed file is searched for in the bucket, then among its older S3 versions, then in the backups. Nothing is written
+until the search has finished. Files that nothing refers to are left for the cleanup job to delete.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ Download = Callable[[IO[bytes]], None]
 
 @dataclass(frozen=True, slots=True)
 class RestoredLake:
-    """The result of a restore in place.
+    """Counts of the files that were checked and restored while repairing the S3 bucket with the Parquet files.
 
     Attributes:
-        tables: the tables in the catalog.
-        objects: the objects that they need, all of which are now intact.
-        present: objects that were already intact. Those in deep archive are assumed to be.
-        from_versions: objects restored from older versions in the bucket.
-        from_vault: objects restored from backups.
-        missing: needed objects of which no copy was found; 0 unless `allow_missing` was set.
+        tables: The number of Iceberg tables in the catalog.
+        objects: The number of files that the tables need and that are now intact.
+        present: Files that were already intact. Files in deep archive are assumed to be intact.
+        from_versions: Files that were restored from older S3 versions in the bucket.
+        from_vault: Files that were restored from backups.
+        missing: Needed files of which no copy was found. This is 0 unless `allow_missing` was set.
     """
 
     tables: int
@@ -81,16 +81,17 @@ def restore_in_place(
     progress: Progress = no_progress,
     scratch_dir: Path | None = None,
 ) -> RestoredLake:
-    """Restore every missing or damaged object that the catalog and the ledger reference.
+    """Restore every missing or damaged S3 object that the Iceberg catalog or Tiering's metadata tables refer to.
 
-    `target` is what remains of the lake bucket, or an empty bucket with the same name. `is_approved` allows overwriting
-    damaged objects, which requires a versioned bucket. With `dry_run`, objects are located but not written. With
-    `allow_missing`, the objects that can be found are restored even if others cannot; a reconcile must follow.
+    `target` is what remains of the bucket, or an empty bucket with the same name. `is_approved` allows overwriting
+    damaged objects, which requires a versioned bucket. With `dry_run`, copies are located but not written. With
+    `allow_missing`, the objects that can be found are restored even if others cannot, and `tiering reconcile` must run
+    afterwards.
 
     Raises:
-        NotFound: an object is neither in the bucket nor in the vault; nothing was written.
-        HeldError: an object is damaged, and overwriting was not approved; nothing was written.
-        KeyMissing: the vault's key is not configured.
+        NotFound: An object is neither in the bucket nor in the backups. Nothing was written.
+        HeldError: An object is damaged, and overwriting was not approved. Nothing was written.
+        KeyMissing: The backups' encryption key is not configured.
     """
     search = _CopySearch(catalogue, target, source, catalogue.vault.transfer.for_other_store(), scratch_dir)
     table_pointers = read_table_pointers(database)
@@ -163,7 +164,7 @@ class _CopyLocation:
 
 @dataclass(frozen=True, slots=True)
 class _VaultCopy:
-    """An object version in the vault, with the stored objects that hold its chunks."""
+    """A backed-up version of an S3 object, with the data chunks in the backup repository that hold its contents."""
 
     chunk_table: list[StoredObject]
     version: InventoryVersion
@@ -188,7 +189,7 @@ class _CopySearch:
     scratch_dir: Path | None
 
     def find(self, reference: ObjectReference) -> _CopyLocation:
-        """Search the current object, its older versions and the vault, in that order."""
+        """Find an intact copy of an S3 object: try the current version, then older versions, then the backups."""
         key = self.target.key(reference.location)
         sha256 = reference.sha256 or self._known_hash(key, reference.size)
         download = partial(self._fetch, key, "")
@@ -221,7 +222,7 @@ class _CopySearch:
         return _CopyLocation(reference, "nowhere")
 
     def read(self, location: str) -> bytes:
-        """Return the intact contents of a metadata object."""
+        """Return the contents of an Iceberg metadata file, from the first intact copy in the bucket or the backups."""
         copy = self.find(ObjectReference(location))
         if copy.download is None:
             raise NotFound(
@@ -260,23 +261,26 @@ class _CopySearch:
             return None
 
     def _recorded_attributes(self, key: str, sha256: str) -> Mapping[str, str] | None:
-        """Return the attributes that were last recorded for these contents."""
+        """Return the headers, storage class and lock that the newest backup has for this S3 key and hash."""
         copies = (copy.version for copy in self._vault_copies[key] if copy.version.sha256 == sha256)
         return next((version.attributes for version in copies if version.attributes is not None), None)
 
     def newest_inventory_time(self) -> str:
-        """Return the time of the newest inventory."""
+        """Return the time of the newest backup of the S3 buckets as text, or "" if there is no backup."""
         entries = self.catalogue.newest_first(StoreName.LAKE, self.source)
         return next((str(entry.backup.facts["moment"]) for entry in entries if entry.backup.facts), "")
 
     def _known_hash(self, key: str, size: int) -> str:
-        """Return the hash of the oldest copy: lake keys are written once, so any later version is wrong."""
+        """Return the hash that an S3 object should have, taken from its oldest backed-up version, or "" if none exists.
+
+        Tiering writes each key in this bucket only once, so a later version with other contents is wrong.
+        """
         same_size = [copy.version for copy in self._vault_copies.get(key, ()) if size in (-1, copy.version.size)]
         return min(same_size, key=lambda version: version.modified_at).sha256 if same_size else ""
 
     @cached_property
     def _vault_copies(self) -> dict[str, list[_VaultCopy]]:
-        """The distinct copies of each key in all inventories, newest first."""
+        """Maps each S3 key to the distinct copies of the object in all backups, newest first."""
         copies: dict[str, list[_VaultCopy]] = {}
         seen_ids: set[str] = set()
         seen_copies: set[tuple[object, ...]] = set()
@@ -304,7 +308,10 @@ class _CopySearch:
         self.transfer.run(attempt)
 
     def _matches(self, download: Download, size: int, sha256: str) -> bool:
-        """Download a copy and compare it. An unknown size (-1) or hash (empty) matches any."""
+        """Download a copy of an object, and return whether it has the expected size and hash.
+
+        A size of -1 or an empty hash means that the value is unknown, and is not checked.
+        """
         with self._spool(download) as (_, actual_size, actual_sha256):
             return size in (-1, actual_size) and sha256 in ("", actual_sha256)
 

@@ -1,6 +1,7 @@
-"""List the lake's objects independently of the backup code, to check that a backup is complete.
+"""List the objects in the S3 buckets independently of the backup code, to check that a backup is complete.
 
-A backup lists object versions. This module uses the current keys and the ledger (Tiering's record of moved data).
+The backup code lists object versions. This module instead lists the current keys, and the files that Tiering's metadata
+tables refer to.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ from tiering.stores.postgres.connection import Postgres
 
 
 def read_buckets(buckets: Mapping[str, ObjectStore], ledger: Postgres | None, lake_name: str) -> SourceReading:
-    """List the current objects as `<role>/<key>`, and those that the ledger expects in the bucket `lake_name`."""
+    """List the S3 objects that a complete backup must contain, with names such as `lake/<key>` and `files/<key>`.
+
+    These are the objects that exist now, plus the files that Tiering's metadata tables (`ledger`) expect in the bucket
+    `lake_name`.
+    """
     reading = SourceReading()
     for role, bucket in buckets.items():
         size_bytes = 0

@@ -1,11 +1,13 @@
-"""Back up the lake and files buckets: an inventory of every object version, with the catalog's pointers.
+"""Back up the S3 buckets that hold the Parquet files and the application's files.
 
-Backups are incremental. A version whose key, ETag and size are in the newest usable inventory is not read again, and
-the others are stored in shared chunks. The pointers are read before the buckets are listed, so the inventory includes
-everything that they reference.
+A backup lists every object version, and records the current metadata file of each Iceberg table. The metadata locations
+are read before the buckets are listed, so the backup includes everything that they refer to.
+
+Backups are incremental. A version whose key, ETag and size appear in the newest usable backup is not read again. The
+other versions are stored in deduplicated chunks.
 
 An object in deep archive that was never copied is listed but not copied, so restoring it needs the original bucket. As
-in every backup, an erased person's rows remain in older inventories until those expire.
+in every backup, an erased person's rows remain in older backups until those expire.
 """
 
 from __future__ import annotations
@@ -164,7 +166,7 @@ def _read_base(catalogue: Catalogue, source: str) -> tuple[str | None, set[str],
 
 @dataclass(frozen=True, slots=True)
 class _CopiedVersion:
-    """A version that an earlier inventory has copied, with its chunks."""
+    """An S3 object version that an earlier backup has already copied, with the chunks that store its contents."""
 
     version: InventoryVersion
     chunks: tuple[StoredObject, ...]
@@ -173,7 +175,7 @@ class _CopiedVersion:
 def _intact_copies(
     table: list[StoredObject], versions: list[InventoryVersion], corrupt_names: set[str]
 ) -> dict[tuple[object, ...], _CopiedVersion]:
-    """Return the versions of which an earlier inventory has an intact copy."""
+    """Return the S3 object versions that an earlier backup holds intact, so that they need not be copied again."""
     copies = {}
     for version in versions:
         chunks = tuple(table[piece.chunk] for piece in version.pieces)
@@ -227,7 +229,7 @@ def _match_archived_versions(
     outcomes: Mapping[tuple[object, ...], tuple[int, str, str]],
     copies: Mapping[tuple[object, ...], _CopiedVersion],
 ) -> dict[tuple[object, ...], _CopiedVersion]:
-    """Match unreadable objects that were moved to an archive class with their earlier copies in the vault.
+    """Find the earlier backup copies of S3 objects that are unreadable because they moved to an archive storage class.
 
     The move changes an object's ETag if the bucket uses KMS encryption or the object was a multipart upload.
     """
@@ -254,11 +256,11 @@ def _list_versions(role: str, bucket: ObjectStore, transfer: Transfer) -> Iterat
 
 
 class _VersionStream:
-    """Reads object versions as one stream, with read-ahead.
+    """Downloads S3 object versions in parallel, and concatenates them into one byte stream for a backup.
 
     Attributes:
-        done: for each identity, its offset in the stream, its hash, and the reason if it could not be read.
-        gone: versions that were permanently deleted after the listing, and are excluded from the backup.
+        done: For each object version, its offset in the stream, its hash, and the reason if it could not be read.
+        gone: The versions that were permanently deleted after they were listed, and are left out of the backup.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Write the objects of an inventory to an object store, with their headers, storage classes and object locks."""
+"""Restore backed-up S3 objects to an object store, with their headers, storage classes and object locks."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from tiering.stores.ports import Bucket
 
 @dataclass(frozen=True, slots=True)
 class UploadResult:
-    """The result of an upload.
+    """Counts from restoring backed-up S3 objects to an object store.
 
     Attributes:
-        objects: the selected objects, including those that existed already.
-        size_bytes: the bytes written.
-        unlocked: objects that were locked, and were written to a bucket without Object Lock.
-        uncopied: objects that the inventory lists but has no copy of.
+        objects: The number of objects that were selected for the restore, including those that already existed.
+        size_bytes: The number of bytes written.
+        unlocked: The number of objects that lost their lock, because the destination bucket has no Object Lock.
+        uncopied: The number of objects that the backup lists but contains no copy of.
     """
 
     objects: int
@@ -57,12 +57,13 @@ def upload_inventory(
     *,
     with_attributes: bool = True,
 ) -> UploadResult:
-    """Upload the current objects of an inventory to `buckets`, by role. Existing keys are left as they are.
+    """Restore the current version of each backed-up S3 object. Objects that already exist are left unchanged.
 
-    Missing buckets are created. After an interruption, another call uploads the rest.
+    `buckets` maps "lake" and "files" to the destination buckets, which are created if they are missing. After an
+    interruption, another call uploads the rest.
 
     Raises:
-        CorruptCopy: a copy in the vault is damaged.
+        CorruptCopy: An object in the backup repository is damaged.
     """
     table, versions = read_inventory(vault, backup)
     current = [
@@ -102,9 +103,10 @@ def upload_inventory(
 
 
 def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str, Bucket]) -> list[str]:
-    """Return the roles ("lake", "files") of the buckets that have lost all their backed-up data, not just some.
+    """Return which of the buckets "lake" and "files" have lost all their backed-up data, rather than some of it.
 
-    Only table files count in the lake bucket, because a running platform writes its own records there again.
+    In the lake bucket, only the tables' data files count, because a running installation writes its own records there
+    again.
     """
     lost_roles = []
     for role, bucket in buckets.items():

@@ -54,7 +54,7 @@ from tiering.stores.servers.schema_shapes import mongo_shape
 
 BEATS_MAX = 200_000
 LAG_FACTOR = 4
-"""The factor by which the oplog archive may exceed the usual lag limit.
+"""How many times the usual lag limit the oplog archive may fall behind before this is reported.
 
 An idle server writes an oplog entry only every ten seconds, and the archiver batches these entries.
 """
@@ -64,10 +64,10 @@ _INSTALL_MONGOD = "Put a mongod of the backup's version on PATH, and set TIERING
 
 @dataclass(frozen=True)
 class MongoBackups(StoreBackups):
-    """The backups of one MongoDB deployment. Destinations are server URLs.
+    """Backs up and restores one MongoDB deployment. The destination of a restore is a server URL.
 
     Attributes:
-        scratch_server: starts an empty, isolated server under a directory, and yields its URL.
+        scratch_server: A context manager that starts an empty temporary server under a directory, and yields its URL.
     """
 
     store = StoreName.MONGODB
@@ -94,9 +94,10 @@ class MongoBackups(StoreBackups):
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Restore to a scratch server, and replay the archived oplog up to its end or its first gap.
+        """Test a MongoDB backup: restore it to a temporary server, and replay the oplog up to its end or first gap.
 
-        Every document is read back, indexes are built, the heartbeat chain must be unbroken, and stubs must resolve.
+        Every document is read back, and the indexes are built. The heartbeat records that Tiering writes every second
+        must have no gap. For TradingAgents-CN, the archived documents that the restored database refers to must exist.
         """
         platform = load_platform()  # inside the check, its error would mark a good backup as FAILED
         with (
@@ -226,7 +227,11 @@ class MongoBackups(StoreBackups):
 
     @override
     def window(self) -> Window:
-        """The window spans from the end of the oldest backup to the last operation that replay can reach."""
+        """Return the period to which MongoDB can be restored.
+
+        The period starts at the end of the oldest backup, and ends at the last operation that replaying the archived
+        oplog can reach.
+        """
         entries = self.catalogue.usable_entries(self.store, self.source)
         timelines = self.timelines()
         if is_standalone(entries[-1].backup):
@@ -320,7 +325,10 @@ def find_empty_mongo_sources(settings: Settings, catalogue: Catalogue) -> list[s
 
 
 def abort_restore(url: SecretStr, now: datetime) -> str:
-    """Undo a server's unfinished restore, and describe its state. This needs neither the vault nor its key."""
+    """Undo an unfinished restore on a MongoDB server, and describe the server's resulting state.
+
+    This needs neither the backup repository nor its encryption key.
+    """
     with MongoServer(url, "destination MongoDB") as server:
         return replacement.describe_ended_restore(end_interrupted_restore(server, now))
 
@@ -374,12 +382,18 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
 
 
 def _product_name(facts: Mapping[str, object]) -> str:
-    """Name the server product. Earlier releases set the fact `embedded` in backups of SecantusDB."""
+    """Return the database product that a backup or server describes, such as "MongoDB 7" or "SecantusDB".
+
+    Earlier releases marked their backups of SecantusDB with the key `embedded`.
+    """
     return "SecantusDB" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
 
 
 def _check_heartbeats(url: SecretStr) -> int:
-    """Validate the heartbeat chain of every database that has one, and return the number of heartbeats."""
+    """Check that the heartbeat records in a restored MongoDB have no gaps, and return how many there are.
+
+    Tiering writes a heartbeat every second, so a gap means that the restore has lost writes.
+    """
     count = 0
     with MongoServer(url, "scratch") as server:
         databases = [shape.database for shape in read_inventory(server).shapes if shape.name == COLLECTION]

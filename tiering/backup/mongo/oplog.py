@@ -1,10 +1,12 @@
-"""Archive MongoDB's oplog continuously. Majority-committed entries reach the vault within a second or two.
+"""Continuously copy MongoDB's oplog to the backup repository, for point-in-time recovery.
 
-Ranges are half-open, `[begins, ends)`, and contiguous. Their names include the server's incarnation, so a restored
-server never overwrites an earlier archive. When archiving resumes, the last archived entry must still be in the
-server's oplog, byte for byte. Otherwise the oplog has rolled over or been replaced: the gap is reported, archiving
-continues after it, and the caller has to take a full backup. An entry that cannot be replayed becomes such a gap too,
-so every archived range can be restored.
+Majority-committed entries are uploaded within a second or two. Each uploaded object covers a half-open range of oplog
+positions, `[begins, ends)`, and the ranges are contiguous. Object names include the ID of the server's oplog history
+(its incarnation), which changes with every restore, so a restored server never overwrites an earlier archive.
+
+When archiving resumes, the last archived entry must still be in the server's oplog, byte for byte. Otherwise the oplog
+has rolled over or been replaced. The gap is then reported, archiving continues after the gap, and the caller has to
+take a full backup. An entry that cannot be replayed becomes a gap too, so that every archived range can be restored.
 """
 
 from __future__ import annotations
@@ -45,12 +47,16 @@ BATCH_SECONDS = UPLOAD_SECONDS[StoreName.MONGODB]
 QUIET_SECONDS = 5.0
 MERGED_BYTES_MAX = 8 << 20
 SMALL_COUNT = 120
-"""How many small ranges trigger a merge. Unmerged, a day's ranges would cost a restore 100,000 requests."""
+"""How many small oplog objects may accumulate in the archive before they are merged into one object.
+
+Without merging, restoring one day of oplog would take 100,000 requests.
+"""
 
 RECORD_BYTES = 64 << 10
-"""How much oplog is archived before the archiver publishes its position for bulk writers.
+"""How many bytes of oplog the archiver uploads before it records its progress in MongoDB.
 
-Each update of the position is itself an oplog entry to archive.
+Jobs that write in bulk read that progress. It is not recorded more often because each update is itself an oplog entry
+to archive.
 """
 
 RETRY_SECONDS = 0.5
@@ -60,7 +66,7 @@ _IDLE_ENTRY_BYTES_MAX = 2000
 _RENEWALS_MAX = 20
 _READERS = 8
 LAST_ROUNDS = 6
-"""When it is stopped, the archiver reads at most this many more batches to catch up with the server."""
+"""How many more batches the oplog archiver reads, at most, to catch up after it is asked to stop."""
 
 Clock = Callable[[], datetime]
 
@@ -83,12 +89,12 @@ class OplogGap:
 
 @dataclass(frozen=True, slots=True)
 class OplogProgress:
-    """The progress of the archive, reported after every range.
+    """How far the oplog archiver has got. It reports this after every upload.
 
     Attributes:
-        through: the position that the archive has reached.
-        written_at: when the last entry was written, by the server's clock.
-        stored_at: when that entry was stored in the vault.
+        through: The oplog position up to which entries are archived.
+        written_at: When the last archived entry was written, by the server's clock.
+        stored_at: When that entry was uploaded to the backup repository.
     """
 
     source: str
@@ -100,7 +106,7 @@ class OplogProgress:
 
     @property
     def lag(self) -> timedelta:
-        """The latency of the last entry from the server to the vault."""
+        """The time between MongoDB writing the last archived oplog entry and that entry's upload."""
         return self.stored_at - self.written_at if self.written_at else timedelta(0)
 
 
@@ -125,7 +131,7 @@ def stream_oplog(
     on_error: Callable[[TransientError], None] = lambda _: None,
     pace: UploadPace | None = None,
 ) -> None:
-    """Archive until `stop` is set, then store the entries already received and return.
+    """Upload a MongoDB server's oplog continuously until `stop` is set, then upload what was already read.
 
     `on_gap` is called when entries are missing from the archive; it should alert and take a full backup. `on_error`
     is called when the server, the bucket or the lease is unavailable, and archiving is then retried.
@@ -145,7 +151,10 @@ def stream_oplog(
 
 
 def needs_backup(catalogue: Catalogue, progress: OplogProgress) -> bool:
-    """Return whether a new backup is needed, because replay from no usable backup can reach `progress`."""
+    """Return whether a new full backup is needed, because the newly archived oplog cannot be restored otherwise.
+
+    This is the case if no usable backup is followed by gap-free oplog up to the position in `progress`.
+    """
     backups = catalogue.backups(StoreName.MONGODB, progress.source)
     logs = catalogue.covered_ranges(StoreName.MONGODB, progress.source, progress.incarnation)
     on_timeline = [backup for backup in reversed(backups) if backup.incarnation == progress.incarnation]
@@ -156,13 +165,14 @@ def merge_small_ranges(
     catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT, recent: RecentRanges | None = None,
     since: str = "0,0",
 ) -> int:  # fmt: skip
-    """Merge `count` or more contiguous small ranges from `since` on into one object; return how many were replaced.
+    """Merge many small objects of the oplog archive into one object, and return how many were replaced.
 
-    The new object is read back before the ranges are deleted. A crash in between leaves harmless duplicates. The newest
-    range is never merged, because readers use it to find the end of the archive.
+    At least `count` consecutive objects, starting at the position `since` or later, are needed. The new object is read
+    back before the small objects are deleted. A crash in between leaves harmless duplicates. The newest object is never
+    merged, because readers use it to find the end of the archive.
 
     Raises:
-        CorruptCopy: a range or the merged object is damaged; nothing was deleted.
+        CorruptCopy: A small object or the merged object is damaged. Nothing was deleted.
     """
     recent = recent or RecentRanges()
     ranges = _after_last_overlap(catalogue.logs_from(StoreName.MONGODB, source, incarnation, 0, since))
@@ -182,7 +192,7 @@ def merge_small_ranges(
 
 
 def _after_last_overlap(ranges: list[LogRange]) -> list[LogRange]:
-    """Return the ranges after the last overlap, so that ranges are not merged twice.
+    """Return the archived oplog ranges that follow the last overlapping pair, so that none is merged twice.
 
     Ranges overlap if they were merged but not deleted, for example under Object Lock. They remain until they expire.
     """
@@ -217,7 +227,7 @@ def _merge_run(catalogue: Catalogue, ranges: list[LogRange], count: int, recent:
 
 @dataclass(slots=True)
 class _OplogArchiver:
-    """Archives the oplog over one connection."""
+    """Reads the oplog over one MongoDB connection, and uploads it to the backup repository in batches."""
 
     catalogue: Catalogue
     server: MongoServer
@@ -231,10 +241,11 @@ class _OplogArchiver:
     recent: RecentRanges = field(default_factory=lambda: RecentRanges(2 * MERGED_BYTES_MAX))
 
     def run(self, stop: threading.Event) -> None:
-        """Archive until `stop` is set.
+        """Read and upload oplog entries until `stop` is set.
 
         Raises:
-            TransientError: the server or the bucket is unavailable, or the server has a new incarnation. Reconnect.
+            TransientError: The server or the bucket is unavailable, or the server is being restored. The caller should
+                reconnect.
         """
         incarnation = ensure_incarnation(self.catalogue, self.server, self.source, self.clock()).name
         archive_end = self._find_resume_point(incarnation)
@@ -307,7 +318,11 @@ class _OplogArchiver:
             self.merged_at = time.monotonic()
 
     def _find_resume_point(self, incarnation: str) -> _ArchiveEnd | None:
-        """Find where to resume: at the end of this incarnation's archive, or else of its newest backup."""
+        """Find the oplog position at which archiving should resume, or None if there is nothing to continue.
+
+        This is the end of the archive for the oplog history `incarnation`. Without an archive, it is the end of that
+        history's newest backup.
+        """
         ranges = self.catalogue.iter_logs(StoreName.MONGODB, self.source, incarnation)
         newest = max(ranges, key=lambda span: OplogPosition.parse(span.ends), default=None)
         if newest is None:
@@ -332,7 +347,7 @@ class _OplogArchiver:
         return _ArchiveEnd(at, OplogPosition.parse(newest.ends), [raw for position, raw in entries if position == at])
 
     def _oplog_contains(self, archive_end: _ArchiveEnd) -> bool:
-        """Return whether the server's oplog has the entries at a position."""
+        """Return whether the server's oplog still contains the last archived entries, unchanged."""
         self.server.await_majority()
         with OplogCursor(self.server, archive_end.at) as cursor:
             return [raw for position, raw in _first_entries(cursor) if position == archive_end.at] == archive_end.last
@@ -379,7 +394,7 @@ class _OplogArchiver:
         return entries, max(resumes, archive_end.ends.following)
 
     def _store_entries(self, incarnation: str, ends: OplogPosition, entries: list[RawEntry]) -> OplogPosition:
-        """Store entries in the vault, and return the new end of the archive."""
+        """Upload oplog entries to the backup repository, and return the position at which the archive now ends."""
         entries = [entry for entry in entries if entry[0] >= ends]
         if not entries:
             return ends

@@ -13,11 +13,14 @@ from tiering.stores.mongo.server.entries import merge_entries
 from tiering.stores.mongo.server.position import OplogPosition
 
 MERGE_SECONDS = 3600
-"""How far back from the archive's end ranges may be merged. Older ranges need not be listed again."""
+"""How many seconds before the end of the oplog archive small objects may still be merged.
+
+Older objects never change, so they need not be listed again.
+"""
 
 
 def merge_horizon(archive_end: str) -> str:
-    """Return the position before which no range is merged any more, once the archive has reached `archive_end`."""
+    """Return the oplog position before which archived objects are too old to be merged, given the archive's end."""
     return str(OplogPosition(max(0, OplogPosition.parse(archive_end).seconds - MERGE_SECONDS), 0))
 
 
@@ -51,7 +54,7 @@ def find_successor(catalogue: Catalogue, deleted_range: LogRange, known_names: C
 
 
 def range_contains(outer: LogRange, inner: LogRange) -> bool:
-    """Return whether one range includes another."""
+    """Return whether the archived oplog range `outer` covers all positions of the range `inner`."""
     begins = OplogPosition.parse(outer.begins)
     ends = OplogPosition.parse(outer.ends)
     return begins <= OplogPosition.parse(inner.begins) and OplogPosition.parse(inner.ends) <= ends

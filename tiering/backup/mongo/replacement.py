@@ -33,7 +33,10 @@ from tiering.stores.mongo.server.inventory import read_inventory
 log = logging.getLogger(__name__)
 
 SPACE_FACTOR = 3
-"""A restore's disk space as a multiple of the backup's stored size: collections, indexes, and the load's oplog."""
+"""The estimated disk space for restoring MongoDB, as a multiple of the backup's stored size.
+
+The estimate covers the collections, their indexes, and the oplog that loading them writes.
+"""
 
 _IF_INTERRUPTED = (
     f"the server's data is kept until the restore is verified; to get that data back after a crash, run {ABORT_COMMAND}"
@@ -50,7 +53,7 @@ def describe_server_contents(server: MongoServer) -> str | None:
 
 
 def describe_ended_restore(phase: RestorePhase | None) -> str:
-    """Describe a server's data after a restore was ended in the given phase."""
+    """Say whether a MongoDB server has its old or the restored data, after a restore ended in `phase`."""
     if phase is None:
         return "the server has no unfinished restore, and was not changed"
     if phase is RestorePhase.COMMITTED:
@@ -90,13 +93,13 @@ def require_free_names(namespaces: Collection[str], time_series: Collection[str]
 def stage_restore(
     server: MongoServer, backup: Backup, incarnation: OplogHistoryId, now: datetime, *, is_approved: bool
 ) -> Iterator[StagedRestore]:
-    """Begin and yield a staged restore, which is rolled back unless the block commits it.
+    """Start restoring MongoDB into temporary collections, and roll back unless the `with` block commits.
 
-    Errors are extended to say which data the server now holds.
+    Errors are extended to say whether the server now holds its old data or the restored data.
 
     Raises:
-        HeldError: the server has data, and replacing it was not approved.
-        StoreFull: its disk is too small for both.
+        HeldError: The server has data, and replacing it was not approved.
+        StoreFull: The server's disk is too small for both the existing and the restored data.
     """
     if (contents := describe_server_contents(server)) and not is_approved:
         hint = "Restore into an empty server, or approve replacing this server's data."
@@ -142,7 +145,7 @@ def _end_after_failure(staged: StagedRestore) -> str:
 
 @contextmanager
 def hold_ttl(server: MongoServer) -> Iterator[None]:
-    """Stop TTL deletions, and resume them only if the block fails."""
+    """Pause MongoDB's TTL deletions. They stay paused after the `with` block, unless the block raises an error."""
     was_enabled = enable_ttl(server, False)
     try:
         yield
@@ -153,9 +156,10 @@ def hold_ttl(server: MongoServer) -> Iterator[None]:
 
 
 def incarnation_after_abort(catalogue: Catalogue, server: MongoServer, source: str) -> OplogHistoryId | None:
-    """Return the oplog history ID (incarnation) to give a server if its restore is rolled back.
+    """Return the oplog history ID (incarnation) that a MongoDB server gets if its restore is rolled back.
 
-    The incarnation is new even though the data is the old one, because no replay may pass through a swap.
+    The ID is new although the server keeps its old data, because no oplog replay may include the restore's renaming of
+    collections.
     """
     current = server.incarnation()
     if current is None or current.name == AWAITS_RESTORE:

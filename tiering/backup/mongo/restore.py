@@ -92,12 +92,12 @@ class OplogTarget:
 
 @dataclass(frozen=True, slots=True)
 class MongoRestorePlan:
-    """The inputs of a restore, selected before anything is written.
+    """The backup and the archived oplog that a MongoDB restore will use, selected before anything is written.
 
     Attributes:
-        ranges: the archived oplog ranges to replay after the backup.
-        until: the last position to apply.
-        until_at: when the last entry was written.
+        ranges: The archived oplog ranges to replay after loading the backup.
+        until: The position of the last oplog entry to replay.
+        until_at: When that entry was written.
     """
 
     backup: Backup
@@ -108,16 +108,17 @@ class MongoRestorePlan:
 
 @dataclass(frozen=True, slots=True)
 class RestoredServer:
-    """The result of a restore.
+    """The result of restoring a MongoDB server.
 
     Attributes:
-        at: the last position applied, or the end of the backup.
-        written_at: when that entry was written, by the original server's clock.
-        entries: the number of oplog entries applied.
-        left_out: the time series collections that the original had at the target.
-        untouched: the server's own collections that stay, because the backup cannot have them.
-        expiring: by namespace, the documents that a TTL index deletes within an hour.
-        backup_counts: by namespace, the documents at the backup's end, plus those that were deleted during it.
+        at: The position of the last replayed oplog entry, or the end of the backup if none was replayed.
+        written_at: When that entry was written, by the original server's clock.
+        entries: The number of oplog entries that were replayed.
+        left_out: The original server's time series collections, which are not backed up and so were not restored.
+        untouched: The destination's own collections that were kept, because the backup cannot contain them.
+        expiring: For each collection, how many documents a TTL index will delete within an hour.
+        backup_counts: For each collection, the number of documents at the end of the backup, plus the number that were
+            deleted during the backup.
     """
 
     backup_id: str
@@ -147,18 +148,20 @@ def restore_server(
     is_scratch: bool = False,
     progress: Progress = no_progress,
 ) -> RestoredServer:
-    """Restore a server exactly to a recovery target: `latest`, `seconds,increment`, or a timestamp with time zone.
+    """Restore a MongoDB server to `target`: `latest`, an oplog position, or a timestamp with time zone.
 
-    `is_approved` allows deleting the data on the server. Without `backup_id`, the restore starts from the newest backup
-    that ends by the target. `is_side_copy` is ignored for a server that has been backed up as this source.
-    `holds_ttl` stops the server's TTL deletions. After an error the server is as it was, or the error says otherwise.
-    With `is_scratch`, the server has nothing to lose, so the dump is verified while it is loaded instead of before.
+    After an error, the server has its previous data, unless the error says otherwise. Without `backup_id`, the restore
+    starts from the newest backup that ends by the target.
+
+    `is_approved` allows deleting the data on the server. `is_side_copy` marks the server as running beside production,
+    unless it has already been backed up as this source. `holds_ttl` pauses the server's TTL deletions. `is_scratch`
+    means that the server is temporary, so the dump is verified while it is loaded instead of before.
 
     Raises:
-        NotFound: the target is before the oldest backup, after the end of the archive, or beyond a gap.
-        HeldError: the server has collections, and deleting them was not approved.
-        CorruptCopy: an object is damaged. This is detected before anything is written, unless only replay reveals it.
-        FingerprintMismatch: the documents read back differ from those written.
+        NotFound: The target is before the oldest backup, after the end of the archived oplog, or beyond a gap.
+        HeldError: The server has collections, and deleting them was not approved.
+        CorruptCopy: The backup is damaged. This is detected before anything is written, unless only replay reveals it.
+        FingerprintMismatch: The documents that were read back differ from the documents that were written.
     """
     if is_scratch:
         catalogue = catalogue.for_one_check()  # the plan reads the archived oplog, and replay reads it again
@@ -203,7 +206,11 @@ def restore_server(
 
 
 def replay_rules(backup: Backup, server: MongoServer) -> ReplayRules:
-    """Derive the rules for replaying a backup on a server. Backups of 0.3.0 and earlier lack `admin`."""
+    """Choose the options for replaying a backup's oplog on a server, based on both MongoDB versions.
+
+    The options also say whether the backup includes the `admin` database, which backups by Tiering 0.3.0 and earlier
+    lack.
+    """
     versions = [int(str(facts["version"]).partition(".")[0]) for facts in (backup.facts, server.read_server_info())]
     return ReplayRules(
         has_admin=bool(backup.facts.get("has_admin")),
@@ -359,7 +366,10 @@ def contiguous_end(backup: Backup, logs: Sequence[LogRange]) -> OplogPosition:
 def _contiguous_ranges(
     backup: Backup, logs: Sequence[LogRange], target: OplogTarget
 ) -> tuple[list[LogRange], OplogPosition]:
-    """Return the contiguous ranges that follow a backup, and their end. Refuse a target beyond them."""
+    """Return the archived oplog ranges that follow a backup without a gap, and the position where they end.
+
+    Raise NotFound if the recovery target lies beyond that position.
+    """
     reach = OplogPosition.parse(backup.ends).following
     ranges = []
     for span in sorted(logs, key=lambda span: OplogPosition.parse(span.begins)):
@@ -390,7 +400,7 @@ def _find_stop_position(
     target: OplogTarget,
     progress: Progress,
 ) -> tuple[OplogPosition, datetime]:
-    """Read the ranges, and return the last position to apply, and when the last entry was written."""
+    """Scan the archived oplog for the last entry that a restore to `target` replays; return its position and time."""
     last = OplogPosition.parse(backup.ends)
     last_raw = b""
     ended_at = consistent_at(backup)
@@ -412,7 +422,7 @@ def _find_stop_position(
 
 
 def read_oplog(catalogue: Catalogue, plan: MongoRestorePlan) -> Iterator[list[RawEntry]]:
-    """Yield the entries between a plan's backup and its target, in order. Overlapping ranges are merged."""
+    """Yield the oplog entries to replay between the end of the plan's backup and its target, without duplicates."""
     begins = OplogPosition.parse(plan.backup.ends)
     for group in _overlapping_groups(plan.ranges):
         entries = merge_entries([_read_checked_range(catalogue, span, plan) for span in group])
@@ -499,7 +509,7 @@ def load_backup(
 
 
 def _is_repeatable(raw: bytes) -> bool:
-    """Return whether the first entry of a dump's oplog, which the dump already reflects, can be applied again."""
+    """Return whether an oplog entry is safe to replay although the dump already includes its effect."""
     return not is_command(raw, b"renameCollection") and not find_replay_obstacle(raw)
 
 

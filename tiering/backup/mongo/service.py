@@ -24,10 +24,10 @@ RETRY_SECONDS = 30.0
 
 
 class OplogArchiveService(Service):
-    """Archives majority-committed oplog entries within a second or two.
+    """The background service that uploads MongoDB's majority-committed oplog entries within a second or two.
 
-    With `full` it takes a full backup whenever no backup reaches the end of the archive: initially, after a gap, and
-    after the server was restored or replaced.
+    With `full`, the service also takes a full backup whenever the newest oplog could not be restored from any existing
+    backup. That happens at first, after a gap in the archive, and after the server was restored or replaced.
     """
 
     def __init__(

@@ -51,9 +51,10 @@ def is_standalone(backup: Backup) -> bool:
 
 
 def lacks_oplog(server: MongoServer) -> bool:
-    """Return whether a server must be backed up without its oplog.
+    """Return whether a MongoDB server must be backed up without its oplog.
 
-    This applies to a standalone server. It can also apply to the platform's server, whose login may be read-only.
+    This applies to a standalone server. It can also apply to the server of TradingAgents-CN, where Tiering's login may
+    be read-only.
     """
     return not server.can_be_archived() if server.name == PLATFORM else server.is_standalone()
 
@@ -61,11 +62,12 @@ def lacks_oplog(server: MongoServer) -> bool:
 def take_backup(
     catalogue: Catalogue, server: MongoServer, ledger_url: SecretStr, now: datetime, progress: Progress
 ) -> Backup:
-    """Take a full backup of the databases that the user may read.
+    """Take a full backup of a MongoDB server without using its oplog. It covers all readable databases.
 
     Raises:
-        LeaseHeld: another backup of this server is running.
-        CommitConflict: a collection of ours was dropped, one kept being replaced, or the server was restored. Retry.
+        LeaseHeld: Another backup of this server is running.
+        CommitConflict: One of Tiering's collections was dropped, a collection kept being replaced, or the server was
+            restored during the backup. The backup should be retried.
     """
     source = server.name
     backup_id = new_backup_id(BackupKind.FULL, now)
@@ -154,16 +156,21 @@ def _dump_collections(
 
 
 def _dump_order(shape: CollectionShape) -> tuple[bool, bool, bool]:
-    """Return a sort key for collections, so that a document moved during the dump is duplicated, not missed.
+    """Return a key that orders collections so that a dump cannot miss a document that Tiering moves meanwhile.
 
-    High-water marks and the gateway's records come first: they must not claim more than the later collections have.
+    Such a document is dumped twice instead. Tiering's own progress records come first, so that they never describe a
+    move that the dumped collections do not contain.
     """
     is_record = load_platform().is_gateway_database(shape.database) or shape.name == MARKS_COLLECTION
     return not is_record, shape.name.startswith("trash_"), shape.name.startswith("warm_")
 
 
 def _read_incarnation(server: MongoServer) -> OplogHistoryId | None:
-    """Return the server's oplog history ID, if readable; raise if it is being restored or is a side copy."""
+    """Return the ID of the server's oplog history, or None if it is unknown.
+
+    Raise an error if the server must not be backed up, because it is being restored or is a restored copy that runs
+    beside production.
+    """
     incarnation = None
     with suppress(AccessDenied):  # the user may be limited to the application's databases
         incarnation = server.incarnation()

@@ -60,17 +60,17 @@ The mark remains even after applications have written to the server.
 """
 
 EMPTY_SHARE = 0.1
-"""A new replica set counts as empty up to this share of the newest backup's documents."""
+"""A new replica set counts as empty if it has at most this fraction of the newest backup's documents."""
 
 
 @dataclass(frozen=True, slots=True)
 class DumpedCollection:
-    """One collection in a backup.
+    """The dump of one MongoDB collection in a backup.
 
     Attributes:
-        count: the number of documents dumped.
-        hash_sum: the sum of their hashes, as in their fingerprint.
-        is_gone: the collection was dropped during the dump, and its documents are excluded.
+        count: The number of documents in the dump.
+        hash_sum: The sum of the documents' hashes, which serves as the dump's checksum.
+        is_gone: Whether the collection was dropped during the dump, in which case its documents are left out.
     """
 
     namespace: str
@@ -151,11 +151,12 @@ def take_mongo_backup(
 
 
 def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, now: datetime) -> OplogHistoryId:
-    """Return the ID of a server's oplog history (its incarnation), assigning an ID on first use.
+    """Return the ID of a MongoDB server's oplog history (its incarnation), assigning an ID on first use.
 
     Raises:
-        StoreUnavailable: a restore is writing to the server.
-        PermanentError: the server is a side copy of this source, or a new replica set without its data.
+        StoreUnavailable: A restore is writing to the server.
+        PermanentError: The server is a restored copy that runs beside production, or is a new replica set that lacks
+            the backed-up data.
     """
     if is_awaiting_restore(catalogue, server, source):
         server.ensure_incarnation(AWAITS_RESTORE, now)
@@ -171,7 +172,10 @@ def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, n
 
 
 def assign_incarnation(server: MongoServer, now: datetime) -> OplogHistoryId:
-    """Return a server's oplog history ID, first assigning a new ID if it has none or is marked `AWAITS_RESTORE`."""
+    """Return the ID of a MongoDB server's oplog history, first assigning a new ID if necessary.
+
+    A new ID is assigned if the server has none, or is marked as an empty replacement that awaits a restore.
+    """
     name = uuid4().hex[:16]
     incarnation = server.incarnation() or server.ensure_incarnation(name, now)
     if incarnation.name == AWAITS_RESTORE:
@@ -222,7 +226,7 @@ def restoring_error(server: MongoServer) -> StoreUnavailable:
 
 
 def collections_of(backup: Backup) -> list[DumpedCollection]:
-    """Parse the collections from a backup's facts."""
+    """Return the MongoDB collections that a backup contains, as listed in the backup's metadata."""
     by_name = {stored.name: stored for stored in backup.objects}
     collections = cast("list[dict[str, Any]]", backup.facts["collections"])
     dumped = []
@@ -279,7 +283,11 @@ def dump_collection(
     after: OplogPosition | None = None,
     round_number: int = 0,
 ) -> DumpedCollection:
-    """Store a collection's documents. `by_id` reads each `_id` once, even if it is deleted and inserted meanwhile."""
+    """Upload all documents of a MongoDB collection to the backup repository.
+
+    With `by_id`, documents are read in `_id` order, so that a document that is deleted and inserted again meanwhile is
+    not dumped twice.
+    """
     name = shape.namespace
     by_id = by_id and not shape.options.keys() & {"capped", "clusteredIndex"}  # these have an order of their own
     stream = _DocumentStream(read_documents(server, name, by_id=by_id, after=after), lambda size: progress(size, name))
@@ -399,7 +407,7 @@ def inventory_facts(inventory: ServerInventory) -> dict[str, object]:
 
 
 def collection_facts(collection: DumpedCollection) -> dict[str, object]:
-    """Describe a collection for the catalogue."""
+    """Convert the description of a dumped MongoDB collection to a dict for the backup's metadata."""
     names = ["dump/" + part.name.partition("/dump/")[2] for part in collection.objects]
     return {
         "namespace": collection.namespace,

@@ -70,7 +70,7 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
 
 
 def archived_until(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[datetime]:
-    """Return the time up to which the newest of these oplog ranges is complete, as a list of at most one item."""
+    """Return the time up to which these archived oplog ranges contain all writes, as a list of at most one item."""
     if not ranges:
         return []
     wall_times = []

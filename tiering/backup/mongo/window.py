@@ -26,11 +26,11 @@ _POLL_SECONDS = 0.02
 
 
 class OplogWindow:
-    """Tails the oplog in a background thread, and stores it in the vault.
+    """Copies the oplog entries that are written during a MongoDB dump to the backup repository, in a thread.
 
     Attributes:
-        objects: the parts stored so far. They hold `count` entries, of which the last was written at `written_at`.
-        obstacle: why one of the entries cannot be replayed; empty if all can.
+        objects: The objects uploaded so far. They hold `count` entries, the last of which was written at `written_at`.
+        obstacle: The reason why one of the entries cannot be replayed, or None if all can.
     """
 
     def __init__(self, server: MongoServer, since: OplogPosition, vault: Vault, prefix: str) -> None:
@@ -65,10 +65,10 @@ class OplogWindow:
         self._cursor.close()
 
     def finish(self) -> OplogPosition:
-        """Store the entries up to a position that covers every write that the dump has seen, and return it.
+        """Upload the remaining oplog entries for all writes that the dump may have seen, and return the end position.
 
         Raises:
-            StoreUnavailable: the server did not send those entries.
+            StoreUnavailable: The server did not send those entries.
         """
         # The flag is set before the end is chosen, so that the thread stores no entry beyond the end.
         self._is_ending.set()
@@ -82,7 +82,11 @@ class OplogWindow:
         return ends
 
     def read_history(self, until: OplogPosition) -> CollectionHistory:
-        """Return the changes to collection names up to a committed oplog position. Raises the errors of `finish`."""
+        """Return how collections were created, renamed and dropped during the dump, up to the oplog position `until`.
+
+        Raises:
+            StoreUnavailable: The server did not send the oplog entries up to that position.
+        """
         self._await_entries(until)
         return CollectionHistory(change for change in self._name_changes if self._since < change.position <= until)
 

@@ -1,1 +1,1 @@
-"""Reconstruct the backup repository as it was at an earlier time, for drills. Read `vault.py` first."""
+"""View the backup repository as it was at an earlier time, for disaster recovery tests. Start with `vault.py`."""

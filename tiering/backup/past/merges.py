@@ -38,7 +38,10 @@ def record_merge(vault: Vault, parts: Sequence[LogRange]) -> None:
 
 
 def read_merged_parts(vault: Vault, store: StoreName, source: str, cutoff: datetime) -> Iterator[LogRange]:
-    """Yield the original ranges of each merge that ran after `cutoff` and included a range stored before `cutoff`."""
+    """Yield small WAL or oplog ranges that have since been merged, to reconstruct the archive as of `cutoff`.
+
+    A merge is included if it ran after `cutoff` and replaced at least one range that was stored before `cutoff`.
+    """
     prefix = f"{_PREFIX}{store}/{source}/"
     for stat in vault.list_objects(prefix):
         first_stored_at = datetime.fromisoformat(stat.key.removeprefix(prefix).partition("-")[0])
@@ -56,6 +59,6 @@ def read_merged_parts(vault: Vault, store: StoreName, source: str, cutoff: datet
 
 
 def list_outdated_merges(vault: Vault, strategy: BackupStrategy, now: datetime) -> list[str]:
-    """List the keys of the merge records that are older than the longest point-in-time recovery window."""
+    """List the records of past WAL or oplog merges that can be deleted, because no restore goes back that far."""
     window = max((rules.log_window for rules in strategy.stores if rules.log_window), default=timedelta(0))
     return [stat.key for stat in vault.list_objects(_PREFIX) if stat.modified_at < now - window]

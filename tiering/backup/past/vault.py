@@ -1,6 +1,8 @@
-"""A view of the vault as it was at an earlier time: without the backups, WAL and oplog that were stored since.
+"""A view of the backup repository as it was at an earlier time, which hides everything uploaded since then.
 
-The object store's timestamps decide. The commit times in a range say nothing about when it left the primary.
+Disaster recovery tests use this view to measure how much data a disaster at that time would have lost. The object
+store's timestamps decide what is hidden, because the commit times inside the WAL or oplog do not show when it was
+uploaded.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ class PastVault(Vault):
             return self._archives[store, source]
 
     def _read_merged(self, part: LogRange, ratio: int, limit: int) -> tuple[LogRange, bytes] | None:
-        """Return the range that a part has been merged into, and its contents; None if the part is lost."""
+        """Return the range and bytes of the merged WAL or oplog object that now contains `part`, or None."""
         folder = part.stored.name.rpartition("/")[0]
         with self._lock:
             # A hundred parts in a row are in the same object.

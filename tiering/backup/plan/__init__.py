@@ -1,4 +1,4 @@
-"""Pure decisions without I/O: recovery targets, retention, and validation of the heartbeat."""
+"""The decision logic of backups, without any I/O: recovery targets, retention, and heartbeat validation."""
 
 from lazy_loader import attach_stub
 

@@ -29,11 +29,12 @@ def detect_clock_jump(
     since: datetime,
     scheduled_gap: timedelta = timedelta(),
 ) -> str | None:
-    """Return why the clock may be ahead, or None.
+    """Return a reason to suspect that the clock has jumped ahead, or None if it seems right.
 
-    `max_retention` is the longest retention period. A *silence* is a period of over `SILENCE_MAX` in which nothing
-    was stored. Silences that ended before `since` are ignored, because expiry creates them too. The limits grow
-    with `scheduled_gap`, the longest time between two scheduled backups, if that exceeds a day.
+    Retention uses this to avoid deleting backups that only seem old. One sign of a jump is a period longer than
+    `SILENCE_MAX` in which nothing was uploaded. Such periods are ignored if they ended before `since`, because deleting
+    old backups creates them too. `max_retention` is the longest retention period. `scheduled_gap` is the longest time
+    between two scheduled backups, and raises the limits if it exceeds a day.
     """
     if not entries:
         return None
@@ -75,16 +76,17 @@ def _irregular_gaps(times: Sequence[datetime], silence_max: timedelta) -> list[t
 
 
 def stored_times(entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) -> list[datetime]:
-    """Return the times from which retention counts the age of these backups and ranges."""
+    """Return when each backup ended and when each piece of WAL or oplog was uploaded."""
     return [entry.backup.ended_at for entry in entries] + [log.stored_at for log in logs]
 
 
 def clamp_future_dates(
     entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], now: datetime, noticed: Mapping[datetime, datetime]
 ) -> tuple[list[CatalogueEntry], list[LogRange]]:
-    """Replace each future date by the time when it was first noticed. The object cannot have been stored later.
+    """Correct the backups and WAL or oplog ranges that a wrong clock has dated in the future.
 
-    `noticed` maps the furthest date that an earlier run has seen to the time of that run.
+    Each future date is replaced by the time when it was first noticed, because the object cannot have been stored later
+    than that. `noticed` maps the latest date that each earlier retention run saw to the time of that run.
     """
 
     def clamp(at: datetime) -> datetime:

@@ -1,10 +1,11 @@
-"""Decide which cluster a restore uses when a source has backups of several.
+"""Decide which database cluster to restore, if several clusters were backed up under the same server name.
 
-A new cluster may be the primary after pg_upgrade, a staging server, or an empty stack that was started after a loss.
-The archive cannot distinguish these, so `latest` stays on the primary's cluster until a person confirms another one.
+A second cluster may be the new primary after pg_upgrade, a staging server, or an empty server that was started after a
+data loss. The backups do not show which of these it is, so a restore to `latest` keeps using the known primary's
+cluster until a person confirms another cluster.
 
-Following the cluster that was archived last, as for timelines, could choose an empty one. `tiering take-over` cannot be
-the confirmation, because an empty stack needs it too before it can be backed up.
+Choosing the cluster that was archived last, as is done for timelines, could restore an empty server. `tiering
+take-over` cannot serve as the confirmation, because an empty server also needs that command before it can be backed up.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tiering.errors import NotFound
 from tiering.model.backup import Backup, StoreName
 
 STANDALONE = "standalone"
-"""The timeline of MongoDB backups that were taken without an oplog."""
+"""The placeholder timeline name for MongoDB backups that were taken without an oplog."""
 
 
 def clusters_by_incarnation(backups: Sequence[Backup]) -> dict[str, str]:
@@ -43,18 +44,22 @@ def clusters_by_incarnation(backups: Sequence[Backup]) -> dict[str, str]:
 
 
 def primary_cluster(backups: Sequence[Backup], confirmed: str) -> str:
-    """Return the production cluster: the cluster of `confirmed` if it has backups, or else the oldest backup's."""
+    """Return the ID of the database cluster that counts as production.
+
+    This is the cluster that an operator has `confirmed`, if it has backups, and otherwise the cluster of the oldest
+    backup.
+    """
     clusters = clusters_by_incarnation(backups)
     return clusters.get(confirmed) or next(iter(clusters.values()), "")
 
 
 @dataclass(frozen=True, slots=True)
 class ArchivedCluster:
-    """A PostgreSQL cluster that has backups or WAL in the vault.
+    """A PostgreSQL cluster that has backups or WAL in the backup repository.
 
     Attributes:
-        version: its major version; 0 if it has no readable backup.
-        begins_at, ends_at: its first and its last archived commit or backup.
+        version: The cluster's major version, or 0 if it has no readable backup.
+        begins_at, ends_at: The times of the cluster's first and last archived commit or backup.
     """
 
     system_id: str
@@ -100,12 +105,13 @@ class ArchivedClusters:
         return "former" if cluster.begins_at < primary.begins_at else "stray"
 
     def choose(self, at: datetime | None, *, must_be_confirmed: bool = False) -> ArchivedCluster:
-        """Return the cluster to restore to a time, or to `latest` if that is None.
+        """Return the PostgreSQL cluster whose backups should be used to restore to time `at` (None means latest).
 
-        `must_be_confirmed` is for a restore that replaces production: it refuses a cluster that was never confirmed.
+        Set `must_be_confirmed` for a restore that replaces production. A cluster that was never confirmed as the
+        primary is then refused.
 
         Raises:
-            NotFound: the operator has to name the cluster.
+            NotFound: The choice is ambiguous, so the operator has to name the cluster.
         """
         if at is None:
             if any(self.state_of(cluster) == "unconfirmed" for cluster in self.all):

@@ -22,7 +22,10 @@ class CollationChange:
 
     @property
     def statements(self) -> list[str]:
-        """The statements to run. The refresh is last, because it only silences the warning."""
+        """The SQL statements that rebuild the affected indexes, and then record the collation's new version.
+
+        The version is recorded last, because that only silences PostgreSQL's warning.
+        """
         if self.indexes is None:
             statements = [f"REINDEX DATABASE {self.database};"]
         else:
@@ -33,7 +36,7 @@ class CollationChange:
 
     @property
     def text(self) -> str:
-        """What has changed, and why that matters."""
+        """A message that names the collation's old and new version, and warns that text indexes may be wrong."""
         subject = f"the collation {self.collation}" if self.collation else "the default collation"
         return (
             f"{subject} of the database {self.database} was recorded with version {self.recorded_version}, "
@@ -43,7 +46,7 @@ class CollationChange:
 
     @property
     def remedy(self) -> str:
-        """What the operator has to do."""
+        """Instructions for the operator, with the SQL statements that rebuild the affected indexes."""
         statements = ", ".join(f"`{statement}`" for statement in self.statements)
         return f"Connect to {self.database} as an administrator, and run these statements one at a time: {statements}"
 

@@ -12,10 +12,13 @@ from itertools import groupby
 from tiering.model.backup import LogRange, encode_position
 
 RESOLUTION = timedelta(seconds=1)
-"""S3 and pgBackRest round their timestamps down to this."""
+"""The precision of the timestamps that S3 and pgBackRest report. Both round down."""
 
 UPLOAD_MAX = timedelta(seconds=30)
-"""How long a range may lag behind later ones that were uploaded in parallel, before its absence is a gap."""
+"""How much later than its successors a piece of WAL or oplog may be uploaded before it counts as a gap.
+
+Parallel uploads finish in any order.
+"""
 
 
 def is_stored_by(stored_at: datetime, cutoff: datetime) -> bool:
@@ -26,14 +29,17 @@ def is_stored_by(stored_at: datetime, cutoff: datetime) -> bool:
 
 
 def estimate_clock_offset(sent_at: datetime, stored_at: datetime, answered_at: datetime) -> timedelta:
-    """Estimate from one write a lower bound on how far a store's clock is ahead; zero if the clocks may agree."""
+    """Estimate how far the object store's clock is ahead of the local clock, from the timestamps of one upload.
+
+    The result is a lower bound, and is zero if the two clocks may agree.
+    """
     if sent_at - RESOLUTION < stored_at <= answered_at:
         return timedelta(0)
     return stored_at - answered_at
 
 
 def select_held_ranges(ranges: Sequence[LogRange], cutoff: datetime) -> list[LogRange]:
-    """Select the ranges of one source that were stored by `cutoff`, in the order of a listing."""
+    """Select the pieces of one server's WAL or oplog that had been uploaded by the time `cutoff`, in order."""
     selected = []
     ordered = sorted(ranges, key=lambda span: (span.incarnation, span.timeline, *_positions_of(span)))
     for _, timeline_ranges in groupby(ordered, key=lambda span: (span.incarnation, span.timeline)):
@@ -56,7 +62,7 @@ def _select_on_timeline(ranges: Sequence[LogRange], cutoff: datetime) -> list[Lo
 
 
 def contains_range(outer: LogRange, inner: LogRange) -> bool:
-    """Return whether one range of an incarnation includes another."""
+    """Return whether the archived WAL or oplog range `outer` fully covers `inner`, on the same timeline."""
     outer_begins, outer_ends = _positions_of(outer)
     begins, ends = _positions_of(inner)
     return outer.timeline == inner.timeline and outer_begins <= begins and ends <= outer_ends

@@ -13,7 +13,7 @@ from tiering.model.backup import BackupState, CatalogueEntry
 
 
 def find_suspects(outcomes: Mapping[str, bool | None]) -> dict[str, str]:
-    """Map the ID of each suspect, untested backup to the failed backup whose fault it may share.
+    """Find the untested backups that may be faulty, and map each ID to the ID of the related failed backup.
 
     `outcomes` says for each backup of one source, oldest first, whether it passed its last test restore, or None if it
     is untested. An untested backup is suspect if the next tested backup failed. If no later backup was tested, the
@@ -33,7 +33,7 @@ def find_suspects(outcomes: Mapping[str, bool | None]) -> dict[str, str]:
 
 
 def assume_bad(entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry]:
-    """Return the entries, with the state FAILED for each one that does not count as recoverable."""
+    """Return the backups with the state FAILED for each backup that a failed test restore has put in doubt."""
     return [entry if entry.is_recoverable else replace(entry, state=BackupState.FAILED) for entry in entries]
 
 

@@ -24,14 +24,20 @@ CRON = "pg_cron"
 _ENTRY = re.compile(r"(\d+); (\d+) (\d+) (.*)")
 _DEPENDS_ON = ";\tdepends on:"
 _OUTWARD_KINDS = ("USER MAPPING ", "EVENT TRIGGER ", "PUBLICATION ", "TABLE DATA cron job ")
-"""Objects with which a database connects to other servers or acts for them. Only a new primary gets them."""
+"""The kinds of dumped objects through which a database could affect other servers, such as user mappings.
+
+They are only restored to a server that replaces production.
+"""
 _PRIVILEGE_KINDS = ("ACL ", "DEFAULT ACL ")
 _OPTIONAL_KINDS = (*_OUTWARD_KINDS, *_PRIVILEGE_KINDS, "SECURITY LABEL ", "MATERIALIZED VIEW DATA ")
-"""Entries that hold no original rows, and may need privileges that a managed service does not grant."""
+"""The kinds of pg_dump entries that may fail to restore without failing the whole restore.
+
+They hold no original rows, and may need privileges that a managed service does not grant.
+"""
 
 
 class DumpUse(Enum):
-    """What a dump is restored for."""
+    """The purpose of restoring a pg_dump backup: a temporary test, a copy beside production, or a new primary."""
 
     SCRATCH = auto()
     SIDE_COPY = auto()
@@ -40,11 +46,11 @@ class DumpUse(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DumpedExtension:
-    """An extension of a dumped database.
+    """A PostgreSQL extension that was installed in a dumped database.
 
     Attributes:
-        is_used: an object outside it depends on it.
-        relations: its own tables, views and sequences, as `schema name`.
+        is_used: Whether any object outside the extension depends on it.
+        relations: The extension's own tables, views and sequences, each as `schema name`.
     """
 
     name: str
@@ -56,16 +62,17 @@ class DumpedExtension:
 
 @dataclass(frozen=True, slots=True)
 class DumpedDatabase:
-    """The description of a database as of its dump's snapshot. Names of tables and objects are quoted for SQL.
+    """Describes a PostgreSQL database at the time of its dump. Table and object names are quoted for SQL.
 
     Attributes:
-        tables: the row count and hash of each table.
-        omitted: the relations that are not in the dump, because the role cannot read them or what they depend on.
-        omitted_keys: the OIDs of the catalog and of each foreign key that references one of those.
-        roles: the roles that own something, have a privilege, or are named by a policy.
-        owners: the kind, name and owner of each object.
-        settings: the role, or "" for all roles, and the `name=value` of each setting in this database.
-        times: those of a new session, under which the rows have met their constraints. Releases up to 0.7 have None.
+        tables: The row count and checksum of each table.
+        omitted: The relations that are not in the dump, because the role cannot read them or what they depend on.
+        omitted_keys: The foreign keys that reference an omitted relation, each as (catalog OID, constraint OID).
+        roles: The roles that own something, have a privilege, or are named by a policy.
+        owners: The kind, name and owner of each object.
+        settings: The database's settings as (role, `name=value`). The role is "" if the setting applies to all roles.
+        times: The time zone and date style of a new session, under which the rows satisfied their constraints. None for
+            backups by Tiering 0.7 and earlier.
     """
 
     name: str
@@ -84,7 +91,7 @@ class DumpedDatabase:
 
     @property
     def restore_settings(self) -> dict[str, str]:
-        """The settings that the rows need in order to meet their CHECK constraints again."""
+        """The TimeZone and DateStyle to use during a restore, so that the rows satisfy their CHECK constraints."""
         if self.times:
             return {"TimeZone": self.times.time_zone, "DateStyle": self.times.date_style}
         pairs = [setting.split("=", 1) for role, setting in self.settings if not role]
@@ -113,12 +120,12 @@ class ArchiveEntry:
 
 @dataclass(frozen=True, slots=True)
 class DestinationObjects:
-    """The objects that a hosting provider or an extension has already created in a restore's destination.
+    """The objects that a hosting provider or an extension has already created in a restore's target database.
 
     Attributes:
-        identities: those of the entries that a dump of it has.
-        closed_schemas: the schemas in which our role cannot create objects.
-        kept_relations: the tables and sequences that the restore does not write, as `schema name`.
+        identities: The existing objects, identified as in the output of `pg_restore --list`.
+        closed_schemas: The schemas in which Tiering's role cannot create objects.
+        kept_relations: The tables and sequences that the restore leaves unchanged, each as `schema name`.
     """
 
     identities: frozenset[str] = frozenset()
@@ -126,7 +133,10 @@ class DestinationObjects:
     kept_relations: tuple[str, ...] = ()
 
     def has_object(self, entry: ArchiveEntry) -> bool:
-        """Return whether an entry defines an object that exists. Privileges add to the existing ones."""
+        """Return whether the target database already has the object that a pg_dump entry would create.
+
+        Entries that grant privileges never count as existing, because they add to the existing privileges.
+        """
         return entry.identity in self.identities and not entry.text.startswith(_PRIVILEGE_KINDS)
 
     def is_closed_to(self, entry: ArchiveEntry) -> bool:
@@ -172,7 +182,7 @@ def select_entries(
     absent_extensions: Collection[str],
     destination: DestinationObjects,
 ) -> tuple[list[int], list[int]]:
-    """Choose the archive entries to restore, and return their numbers as (required, optional).
+    """Choose which entries of a pg_dump archive to restore, and return their numbers as (required, optional).
 
     A failure of an optional entry is only reported.
 

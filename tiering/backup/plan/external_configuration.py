@@ -10,14 +10,17 @@ SETTINGS_FILE = "postgresql.conf"
 _PORTABLE_TEXT = re.compile(
     r"(log_)?timezone|datestyle|lc_\w+|search_path|default_text_search_config|log_line_prefix|cluster_name"
 )
-"""The string settings that a restore keeps. Any other may name a path, a command, a library or an address."""
+"""Matches the PostgreSQL string settings that are safe to restore on another machine.
+
+Any other string setting may name a path, a command, a library or an address.
+"""
 _MACHINE_SWITCH = re.compile(r"ssl|huge_pages|logging_collector|archive_mode|recovery_\w+")
 _SET_BY_RESTORE = ("data_directory", "config_file", "hba_file", "ident_file")
 
 
 @dataclass(frozen=True, slots=True)
 class ServerSetting:
-    """A setting's value. `is_text` says that PostgreSQL or a loaded extension defines it as a string."""
+    """The value of a PostgreSQL setting, and whether the setting has the type string (`is_text`)."""
 
     value: str = field(repr=False)
     is_text: bool
@@ -25,13 +28,13 @@ class ServerSetting:
 
 @dataclass(frozen=True, slots=True)
 class ExternalConfiguration:
-    """Configuration files and settings that a base backup omits because they are outside the data directory.
+    """PostgreSQL configuration that a base backup omits because it is stored outside the data directory.
 
     Both `files` and `settings` may contain passwords.
 
     Attributes:
-        files: the text of each file that is elsewhere, by its usual name; None if it could not be saved.
-            That of postgresql.conf is empty, because `settings` has its contents.
+        files: Maps the standard name of each such file to its text, or to None if the file could not be saved. The text
+            of postgresql.conf is empty, because its contents are in `settings`.
     """
 
     files: dict[str, str | None] = field(default_factory=dict, repr=False)

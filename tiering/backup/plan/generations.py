@@ -28,17 +28,20 @@ from tiering.model.backup import (
 
 LEDGER_SOURCES = ("main", "warm")
 TIMED_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.APPLICATION_DATA)
-"""The stores whose backup must predate the ledger backup it is restored with. The lake's may be later."""
+"""The systems whose long-term backup must be older than the PostgreSQL backup that it is restored with.
+
+A backup of the S3 buckets may be newer.
+"""
 _PERIOD_NAMES = {BackupPeriod.WEEKLY: "%G-W%V", BackupPeriod.MONTHLY: "%Y-%m", BackupPeriod.YEARLY: "%Y"}
 _OPLOG_MARGIN_SECONDS = 2  # a restore needs one entry after its target
 
 
 @dataclass(frozen=True, slots=True)
 class CompanionBackup:
-    """A backup that is restored together with a long-term backup of the ledger.
+    """A backup of another system that is kept so that it can be restored with a long-term PostgreSQL backup.
 
     Attributes:
-        replays_until: the position up to which its WAL or oplog is needed; empty if none is.
+        replays_until: The position up to which the backup's WAL or oplog must be kept too, or "" if none is needed.
     """
 
     backup: Backup
@@ -52,11 +55,13 @@ def choose_long_term(
     now: datetime,
     reached_ids: Sequence[Collection[str]] = (),
 ) -> list[tuple[Backup, str]]:
-    """Choose a source's backup to keep for each week, month or year, and return each with the reason.
+    """Choose the backups to keep as weekly, monthly and yearly backups, and return each with the reason.
 
-    The period's first PROVEN full backup is chosen, or else its first full backup. For each other source, `reached_ids`
-    lists the backups to whose times that source can be restored. The period's first such backup is kept too. Each
-    source is considered separately, so adding a source cannot expire a backup that another source needs.
+    For each period, the first full backup that passed a test restore is chosen, or else the first full backup.
+
+    `reached_ids` has one set for each other backed-up system. The set holds the IDs of the backups to whose time that
+    system can be restored too. The period's first backup from each set is also kept. The sets are considered
+    separately, so adding a system cannot expire a backup that another system needs.
     """
     fulls = [entry for entry in entries if entry.backup.kind is BackupKind.FULL]
     fulls.sort(key=lambda entry: (entry.state is not BackupState.PROVEN, entry.backup.sort_key))
@@ -91,7 +96,11 @@ def _choose_firsts(backups: Sequence[Backup], reached_ids: Sequence[Collection[s
 def find_reached_ids(
     entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], ledger_backups: Sequence[Backup]
 ) -> set[str]:
-    """Return the IDs of the ledger backups whose times can be reached with another source's backups and logs."""
+    """Return the IDs of the PostgreSQL backups to whose time another system can be restored as well.
+
+    `entries` and `logs` are the other system's backups and its archived WAL or oplog. `ledger_backups` are the backups
+    of the PostgreSQL server that holds Tiering's metadata.
+    """
     entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     spans = sorted((encode_position(log.begins), encode_position(log.ends), log.incarnation) for log in logs)
 
@@ -113,9 +122,10 @@ def find_reached_ids(
 
 
 def choose_companions(entries: Sequence[CatalogueEntry], ledger_backups: Sequence[Backup]) -> list[CompanionBackup]:
-    """Return the backups needed to restore a source to the time of each long-term ledger backup.
+    """Choose the backups of one system that are needed to restore it to the time of each given PostgreSQL backup.
 
-    `entries` are the source's backups, oldest first.
+    `entries` are that system's backups, oldest first. `ledger_backups` are the long-term backups of the PostgreSQL
+    server that holds Tiering's metadata.
     """
     fulls = [entry for entry in entries if entry.backup.kind is BackupKind.FULL]
     usable = [entry.backup for entry in fulls if entry.state is not BackupState.FAILED]

@@ -1,11 +1,14 @@
-"""The heartbeat: a hash chain with one row per second, written to every store and used to validate restores.
+"""Create and validate heartbeats: records that Tiering writes to every database once a second to test restores.
+
+The heartbeats form a hash chain:
 
     digest(n) = sha256(digest(n-1) || "chain seq time")
 
-A restored chain shows how far the restore reaches (its last beat), whether it is exact (no beat after the target), and
-whether it is complete (no broken link). The newest beat that all stores have is their common recovery point.
+After a restore, the last heartbeat shows how recent the data is. A heartbeat after the recovery target shows that the
+restore went too far, and a broken link shows that writes are missing. The newest heartbeat that all databases have is
+their common recovery point.
 
-A recovery starts a new chain, so `seq` identifies a beat only together with `chain`.
+A recovery starts a new chain, so `seq` identifies a heartbeat only together with `chain`.
 """
 
 from __future__ import annotations
@@ -22,20 +25,21 @@ GENESIS = "0" * 64
 
 
 def first_beat(chain: str, at: datetime) -> Beat:
-    """Start a chain."""
+    """Return the first heartbeat record of a new hash chain."""
     return Beat(chain, 1, at, _digest(GENESIS, chain, 1, at))
 
 
 def next_beat(previous: Beat, at: datetime) -> Beat:
-    """Return the beat after `previous`. Its time never decreases, even if the clock does."""
+    """Return the heartbeat record that follows `previous`. Its time never decreases, even if the clock does."""
     at = max(at, previous.at)
     return Beat(previous.chain, previous.seq + 1, at, _digest(previous.digest, previous.chain, previous.seq + 1, at))
 
 
 def validate_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
-    """Validate the chain to which a store's newest beat belongs. `beats` is ordered oldest first.
+    """Check that the heartbeat records read from a database form an unbroken hash chain.
 
-    The oldest beat is trusted, because earlier ones are pruned over time, unless it is the first of its chain.
+    `beats` is ordered oldest first, and only the chain of the newest heartbeat is checked. The oldest heartbeat is
+    trusted, because earlier heartbeats are deleted over time, unless it is the first of its chain.
     """
     if not beats:
         return ChainVerdict(store, None, None, "there is no heartbeat")
@@ -64,7 +68,7 @@ def validate_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
 
 
 def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]:
-    """Return the newest beat that all stores have, or None and the reason why they share no history."""
+    """Return the newest heartbeat that all databases contain, or None and the reason why there is none."""
     if not chains or not all(chains.values()):
         return None, "a store has no heartbeat"
     by_store = {}
@@ -83,7 +87,7 @@ def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]
 
 
 def find_chain_breaks(beats: Sequence[Beat]) -> list[Interval]:
-    """Return the intervals between a store's heartbeat chains, whose writes were discarded by a recovery."""
+    """Return the time intervals whose writes a recovery discarded, as shown by breaks in a database's heartbeats."""
     return [(earlier.at, later.at) for earlier, later in pairwise(beats) if earlier.chain != later.chain]
 
 
@@ -107,11 +111,12 @@ def find_foreign_beat(beats: Sequence[Beat], history: Sequence[Beat]) -> Beat | 
 
 
 def plan_resume(beats_by_store: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, dict[str, list[Beat]], str]:
-    """Decide how the heartbeat service resumes after a pause.
+    """Decide how to continue writing heartbeats after a pause, given the heartbeats that each database has.
 
     Returns:
-        The newest beat of all stores, the beats that each store lacks in order, and a reason not to resume, if any. New
-            beats must not hide that stores disagree about the past.
+        The newest heartbeat of all databases, the heartbeats that each database lacks, and a reason not to continue, if
+        any. Writing must not continue if the databases disagree about a past heartbeat, because that would hide the
+        conflict.
     """
     all_beats: dict[tuple[str, int], Beat] = {}
     for store, beats in beats_by_store.items():

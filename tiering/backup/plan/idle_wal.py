@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 IDLE_BYTES_MAX = 512 << 10
-"""More WAL than this is urgent without being read."""
+"""New WAL that exceeds this size is archived at once, without checking whether it is only idle activity."""
 
 _PAGE_BYTES = 8192
 _CONTEXT_PAGES = 8
@@ -56,14 +56,18 @@ class WalActivity:
 
 
 def context_start(lsn: int) -> int:
-    """Return an LSN a few pages before `lsn`, early enough to include the row of a heartbeat committed after it."""
+    """Return the LSN, a few pages before `lsn`, from which to read WAL in order to recognise heartbeat commits.
+
+    A heartbeat that commits after `lsn` may have written its row slightly earlier.
+    """
     return max(0, lsn // _PAGE_BYTES - _CONTEXT_PAGES) * _PAGE_BYTES
 
 
 def classify_wal(data: bytes, begins: int, since: int, writers: IdleWriters) -> WalActivity:
-    """Decide whether the WAL records that end after the LSN `since` are urgent or only idle activity.
+    """Decide whether new WAL must be archived promptly, or contains only idle activity such as heartbeats.
 
-    `data` starts at the LSN `begins`, which should ideally be `context_start(since)`.
+    Only the records that end after the LSN `since` count as new. `data` starts at the LSN `begins`, which should
+    ideally be `context_start(since)`.
     """
     if begins + len(data) - since > IDLE_BYTES_MAX:
         return WalActivity(is_urgent=True)
@@ -94,7 +98,10 @@ def classify_wal(data: bytes, begins: int, since: int, writers: IdleWriters) -> 
 
 
 def _split_records(data: bytes, begins: int, since: int) -> Iterator[tuple[bytes, bool]]:
-    """Yield each complete record, and whether it ends after `since`. Raise ValueError if a new one is unreadable."""
+    """Split raw WAL into complete records, and yield each with a flag that says whether it ends after `since`.
+
+    Raise ValueError if a record after `since` cannot be parsed.
+    """
     stream = bytearray()
     old_bytes = 0
     position = 0
@@ -124,7 +131,7 @@ def _split_records(data: bytes, begins: int, since: int) -> Iterator[tuple[bytes
 
 
 def _first_file(body: bytes) -> tuple[int, int] | None:
-    """Return the database and the file of the first block that a record changes."""
+    """Return the database OID and the file number of the first block that a WAL record changes, if any."""
     if not body or body[0] > _BLOCK_ID_MAX:
         return None
     offset = 4

@@ -1,7 +1,8 @@
-"""Decide whether a source has suddenly lost most of its content, from the source inventories of its backups.
+"""Detect that a server or directory has suddenly lost most of its data, by comparing its backups' sizes.
 
-A backup of an emptied server passes every check, and in time would replace the last one that has the data. Content is
-counted in rows and documents, not bytes, which VACUUM FULL and compression change. Redis is a cache, and may be empty.
+A backup of an emptied server passes every check, and would in time replace the last backup that has the data. Databases
+are measured in rows and documents rather than bytes, which VACUUM FULL and compression change. Redis is not checked,
+because a cache may be empty.
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ from tiering.model.text import TimeStyle, format_time, plural
 from tiering.model.trash_name import TRASH_COLLECTION
 
 BASELINES = 3
-"""How many earlier backups each backup is compared with. A deletion, or its statistics, can span several."""
+"""How many earlier backups each backup is compared with in order to detect a data loss.
+
+One is not enough, because a deletion, or its effect on the table statistics, can be spread over several backups.
+"""
 
 
 class ContentUnit(NamedTuple):
-    """What a store's content is counted in, and the least amount whose loss is reported."""
+    """The unit in which a system's data is counted, such as rows, and the smallest amount that is checked for loss."""
 
     noun: str
     amount_min: int
@@ -41,7 +45,10 @@ _OWN_COLLECTION = re.compile(TRASH_COLLECTION.format(dataset=".+") + r"|rehydrat
 
 
 class TableStatistics(NamedTuple):
-    """What PostgreSQL knows of a table. Its size is None while it is locked, and `analyzed_rows` -1 before ANALYZE."""
+    """PostgreSQL's size and row statistics for one table.
+
+    `size_bytes` is None while the table is locked, and `analyzed_rows` is -1 if the table was never analyzed.
+    """
 
     size_bytes: int | None
     analyzed_bytes: int
@@ -73,12 +80,15 @@ def is_content_table(table: str) -> bool:
 
 
 def is_content_collection(name: str) -> bool:
-    """Return whether a collection holds application data, rather than Tiering's records, trash or read copies."""
+    """Return whether a MongoDB collection holds application data, rather than Tiering's own records or copies."""
     return not _OWN_COLLECTION.fullmatch(name)
 
 
 def estimate_rows(tables: Iterable[TableStatistics]) -> tuple[int, int]:
-    """Return a low and a high estimate of the rows. Statistics that are stale or reset only widen the range."""
+    """Return a low and a high estimate of the total number of rows in PostgreSQL tables, from their statistics.
+
+    Statistics that are stale or were reset only widen the range.
+    """
     low = 0
     high = 0
     for table in tables:

@@ -29,9 +29,10 @@ def current_cluster(info: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def parse_backups(info: Mapping[str, Any], source: str, server_facts: Mapping[str, object]) -> list[Backup]:
-    """Return the online backups of a stanza's current cluster, oldest first.
+    """Convert the output of `pgbackrest info` to the online backups of the current cluster, oldest first.
 
-    They have no incarnation, so that the built-in method never takes them for its own.
+    The backups' `incarnation` (server identity) is left empty, so that Tiering's built-in backup method never mistakes
+    them for its own.
     """
     cluster = current_cluster(info)
     by_label: dict[str, Backup] = {}
@@ -76,9 +77,10 @@ def parse_backups(info: Mapping[str, Any], source: str, server_facts: Mapping[st
 
 
 def find_inherited_ranges(segments: Sequence[LogRange], histories: Mapping[int, str]) -> list[LogRange]:
-    """Return the ranges of ancestor timelines that the first segment of each later timeline contains.
+    """Find the WAL of a parent timeline that is stored only in the first segment of its child timeline.
 
-    After a failover that is the only copy, because the old primary never completed the segment.
+    After a failover, the old primary never completes its last segment, so the new primary's first segment is the only
+    copy of that WAL.
     """
     paths = {timeline: wal.parse_history(timeline, text) for timeline, text in histories.items()}
     inherited = []

@@ -12,7 +12,7 @@ _PREFIX = r"^(?:psql:\S* )?"
 _ERROR = re.compile(_PREFIX + r"[^\s:]+: +(?!00|01)([0-9A-Z]{5}): (.*)", re.MULTILINE)
 _FUNCTION = re.compile(r'^(?:CONTEXT: +)?(?:SQL function "(.+?)"|PL/pgSQL function (.+?)\()', re.MULTILINE)
 _STATEMENT = re.compile(_PREFIX + r"""STATEMENT: +((?:"[^"]*"|[^"'($;])+)""", re.MULTILINE)
-"""A statement up to its first parenthesis or literal."""
+"""Matches the start of a failed SQL statement in psql's output, up to its first parenthesis or literal."""
 _AFTER_NAME = re.compile(r" (AS|IS|VALUES|OPTIONS|USING|CHECK|FROM)( .*)?$")
 _UNDEFINED_OBJECT = "42704"
 _UNDEFINED_FUNCTION_OR_TABLE = ("42883", "42P01")
@@ -34,7 +34,7 @@ class FailedStatement:
 
     @property
     def lacks_search_path(self) -> bool:
-        """Whether a function's body names a type, function or table that it finds only through the search path."""
+        """Whether the statement failed because a function's body uses a name that needs the search path to resolve."""
         # A missing collation or role has the same SQLSTATE as a missing type, and may be the destination's fault.
         is_missing_type = self.sqlstate == _UNDEFINED_OBJECT and self.message.startswith("type ")
         return bool(self.function) and (is_missing_type or self.sqlstate in _UNDEFINED_FUNCTION_OR_TABLE)

@@ -1,24 +1,25 @@
-"""Decide which backups and which WAL or oplog ranges expire. Everything that is kept has a stated reason.
+"""Decide which backups and which archived WAL or oplog can be deleted, and give a reason for everything kept.
 
-The guarantees for each source are:
+A PROVEN backup is a backup that has passed a test restore. The guarantees for each server or directory are:
 
 - A backup is kept for the retention period of its kind, even if it is FAILED, so that the failure can be investigated.
-- Every target in the PITR window that is recoverable now stays recoverable, from an equally well verified backup. For
-  each incarnation this keeps the newest usable and the newest PROVEN backup that ended before the window, and all WAL
-  or oplog after them.
+- Every time in the PITR window that is recoverable now stays recoverable, from an equally well verified backup. For
+  each history of the server, this keeps the newest usable and the newest PROVEN backup that ended before the window,
+  and all WAL or oplog after them.
 - An older backup that is kept also keeps the WAL that it needs to become consistent.
-- Weekly, monthly and yearly backups are kept, with what other sources need to reach their times (`generations.py`).
+- Weekly, monthly and yearly backups are kept, with what is needed to restore the other systems to the same times
+  (`generations.py`).
 - The parent of a kept backup is kept, and so are the two newest PROVEN full backups, whatever their age.
-- Backups of another cluster replace none of the primary's, which keeps its own PROVEN backups and its last state.
-- The last backup and the last PROVEN one from before a source lost most of its content stay until that is accepted.
-- A backup whose key is missing is kept with the WAL or oplog that it may need, because the key may be found.
-- A backup whose test restore failed replaces no other. If the scratch server may be at fault, it is also kept for as
-  long as if it had passed (`doubts.py`).
+- Backups of another cluster never replace the production cluster's PROVEN backups or its last state.
+- If a server has lost most of its data, the last backup and the last PROVEN backup from before the loss are kept until
+  an operator accepts the loss.
+- A backup whose encryption key is missing is kept with the WAL or oplog that it may need, because the key may be found.
+- A backup whose test restore failed replaces no other backup. If the test server may have been at fault, the backup is
+  also kept for as long as if it had passed (`doubts.py`).
 
-Nothing expires while no full backup is PROVEN, or while the clock is in doubt (`clock.py`).
-
-A silence of over three days may be a jump of the clock, so retention pauses for as long again. Comparing only with the
-bucket's clock would not do, because a directory has the clock of the machine.
+Nothing is deleted while no full backup is PROVEN, or while the clock may be wrong (`clock.py`). If nothing was uploaded
+for over three days, the clock may have jumped, so retention pauses for the same length of time. Comparing with the
+bucket's clock would not be enough, because a backup directory uses this machine's clock.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ from tiering.model.backup import (
 from tiering.policy.backups import longest_backup_gap
 
 PROVEN_MIN = 2
-"""The number of PROVEN full backups that are kept regardless of age."""
+"""How many full backups that have passed a test restore are kept regardless of their age."""
 
 _KEY_MAY_BE_FOUND = "its key is missing, so it cannot be decrypted; to delete it, pass --expire-unreadable"
 _PRECEDES_LOSS = (
@@ -84,10 +85,13 @@ class LogVerdict:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """The decisions for one source in deletion order: children before their parents, then ranges, oldest first.
+    """Says which backups and which archived WAL or oplog of one server to keep or delete.
+
+    The decisions are in the order of deletion: incremental backups before their parents, then WAL or oplog, oldest
+    first.
 
     Attributes:
-        refused: why nothing may expire at all; empty otherwise.
+        refused: The reason why nothing may be deleted at all, or "".
     """
 
     store: StoreName
@@ -123,13 +127,16 @@ def plan_retention(
     ledger_backups: Sequence[Backup] = (),
     reached_ids: Sequence[Collection[str]] = (),
 ) -> RetentionPlan:
-    """Decide which backups and ranges of one source expire.
+    """Decide which backups and which archived WAL or oplog of one server or directory can be deleted.
 
-    `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known. `primary` is
-    the primary's cluster; without it, each cluster is taken to have replaced the previous one. Only the time after
-    `last_expiry` is checked for a jump of the clock. `good_backup_ids` are the last backups before the open losses.
-    `ledger_backups` are the long-term backups of another source, whose times this one must reach. The ledger's
-    own source gets `reached_ids` instead, for `choose_long_term`.
+    - `forks` maps (server history ID, timeline) to the position at which that timeline branched off, where known.
+    - `primary` is the ID of the production cluster. Without it, each cluster is assumed to have replaced the previous
+      cluster.
+    - `last_expiry` is when retention last deleted something. Only later times are checked for a clock jump.
+    - `good_backup_ids` are the last backups from before data losses that no operator has accepted yet.
+    - `ledger_backups` are the long-term backups of the PostgreSQL server with Tiering's metadata. This source must stay
+      restorable to their times.
+    - `reached_ids` is passed instead when planning for that PostgreSQL server itself; see `choose_long_term`.
     """
 
     def plan_for(assumed_entries: Sequence[CatalogueEntry]) -> RetentionPlan:
@@ -180,7 +187,10 @@ def _plan_by_states(
     ledger_backups: Sequence[Backup],
     reached_ids: Sequence[Collection[str]],
 ) -> RetentionPlan:
-    """Like `plan_retention`, but take the `state` of each entry as certain."""
+    """Decide which backups and which WAL or oplog can be deleted, assuming that each backup's `state` is right.
+
+    `plan_retention` calls this twice if a failed test restore leaves it unclear whether some backups are good.
+    """
     own_entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
     foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
@@ -237,9 +247,10 @@ def plan_keep_all(
 def _keep_for_unreadable(
     ranges: Sequence[LogVerdict], newest: Backup, entries: Sequence[CatalogueEntry]
 ) -> tuple[LogVerdict, ...]:
-    """Mark as kept the WAL or oplog ranges that a backup with a missing key may need.
+    """Change the retention decisions so that WAL or oplog is kept if a backup with a missing key may need it.
 
-    These precede, by time or position, the first backup after `newest`, the newest unreadable backup.
+    `newest` is the newest backup whose encryption key is missing. Everything that precedes the next readable backup, by
+    time or by position, is kept.
     """
     # The positions of an unreadable backup are unknown, so the next readable backup provides the bound.
     later = (entry.backup for entry in entries if entry.backup.sort_key > newest.sort_key and entry.backup.begins)
@@ -260,7 +271,7 @@ def _keep_for_unreadable(
 
 
 def restorable_entries(entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry]:
-    """Return the restorable backups: those whose chain is complete and has no FAILED member."""
+    """Return the backups that can be restored, because neither they nor their parents are missing or FAILED."""
     by_id = {entry.backup.backup_id: entry for entry in entries}
     return [entry for entry in by_id.values() if _is_chain_complete(entry, by_id)]
 
@@ -318,9 +329,10 @@ def _reasons_to_keep(
 
 
 def _backups_before_losses(entries: Sequence[CatalogueEntry], good_backup_ids: Collection[str]) -> set[str]:
-    """Return the IDs of the backups to keep because they precede a data loss.
+    """Return the IDs of the backups that must be kept because they precede a large data loss.
 
-    Each last good backup may still fail a check, so the newest PROVEN backup up to that point is included too.
+    The last backup before each loss may still fail a check, so the newest backup up to that point that has passed a
+    test restore is included too.
     """
     kept_ids = set()
     for index, entry in enumerate(entries):
@@ -355,7 +367,7 @@ def _keep_chain(
 
 
 def _newest_proven_backups(entries: Sequence[CatalogueEntry]) -> list[tuple[Backup, str]]:
-    """Return the newest PROVEN backups of each kind, which are kept regardless of age."""
+    """Return the newest full and AOF backups that have passed a test restore, which are kept regardless of age."""
     proven_entries = [entry for entry in restorable_entries(entries) if entry.state is BackupState.PROVEN]
     kept = []
     for kind in (BackupKind.FULL, BackupKind.AOF):
@@ -367,7 +379,7 @@ def _newest_proven_backups(entries: Sequence[CatalogueEntry]) -> list[tuple[Back
 
 @dataclass(frozen=True, slots=True)
 class _ArchivedRange:
-    """An archived range with its positions encoded as sortable strings."""
+    """An archived piece of WAL or oplog, with its start and end positions encoded as sortable strings."""
 
     log: LogRange
     begins: str
@@ -417,13 +429,20 @@ class _WindowBases:
         self.chosen = [pair for incarnation in list(self._usable) for pair in self._choose_bases(incarnation)]
 
     def first_needed_position(self, incarnation: str) -> str | None:
-        """Return the position from which an incarnation's archive is needed, or None if it has no base backup."""
+        """Return the position from which WAL or oplog must be kept for the point-in-time recovery window.
+
+        `incarnation` identifies the server's history. Return None if that history has no base backup.
+        """
         bases = [backup for backup, _ in self.chosen if backup.incarnation == incarnation]
         bases += [entry.backup for entry in self._usable.get(incarnation, ()) if entry.backup.ended_at >= self.opens]
         return min((encode_position(replay_start(backup)) for backup in bases), default=None)
 
     def _choose_bases(self, incarnation: str) -> list[tuple[Backup, str]]:
-        """For each timeline in the window, select the newest usable and newest PROVEN backup before the window."""
+        """Choose the base backups that a restore to the start of the point-in-time recovery window would need.
+
+        For each timeline in the window, these are the newest usable backup and the newest test-restored backup from
+        before the window.
+        """
         usable_entries = self._usable[incarnation]
         logs = self.logs.get(incarnation, [])
         # The newest backup may still fail its test restore, and an unchecked incremental backup is restored only by
@@ -454,10 +473,11 @@ class _WindowBases:
         return list(chosen.values())
 
     def _active_timelines(self, incarnation: str) -> list[int]:
-        """Return the timelines of an incarnation that were current during the window.
+        """Return the timelines that a server was on at some time during the point-in-time recovery window.
 
-        These are the timelines with a backup or range in the window, and that of the last activity before it, because
-        an idle server archives nothing more. For a server that was just recovered, only the timeline's start is known.
+        These are the timelines with a backup, WAL or oplog in the window. The timeline of the last activity before the
+        window counts too, because an idle server archives nothing more. So does the new timeline of a server that was
+        just recovered, of which only the start is known.
         """
         timelines = {branch for at, name, branch in self._activity if at >= self.opens and name == incarnation}
         # Another cluster's activity is ignored for the primary, which keeps its last state even if only a staging
@@ -474,7 +494,7 @@ class _WindowBases:
         return sorted(timelines)
 
     def _contiguous_from(self, logs: Iterable[_ArchivedRange], branch: int) -> str:
-        """Return the position from which a timeline's archive has no gap up to the window.
+        """Return the position from which the archived WAL or oplog has no gap up to the start of the PITR window.
 
         All earlier timelines are included: its ancestors are unknown without the history files, and keeping too much is
         the safer error.
@@ -491,9 +511,10 @@ class _WindowBases:
 
 
 def _newest_on_branch(candidates: Sequence[Backup], starts: Mapping[int, str], branch: int) -> list[Backup]:
-    """Return the newest backup on timeline `branch`, or else each earlier timeline's newest before each fork.
+    """Return the newest backup on the timeline `branch`, or else the backups that the timeline may descend from.
 
-    Several are kept because the timeline's ancestors are unknown without the history files.
+    In the second case, the result has each earlier timeline's newest backup from before each fork. Several are needed
+    because the timeline's ancestors are unknown without the history files.
     """
     if on_branch := [backup for backup in candidates if _timeline_of(backup) == branch]:
         return [max(on_branch, key=_end_time_key)]
@@ -509,7 +530,7 @@ def _newest_on_branch(candidates: Sequence[Backup], starts: Mapping[int, str], b
 
 
 def _first_needed_position(backup: Backup) -> str:
-    """Return the first position that the archive must contain for a backup."""
+    """Return the first WAL or oplog position that must be archived for a restore from this backup."""
     position = encode_position(replay_start(backup))
     if backup.store in _NEEDS_LOG_TO_START:
         return position
@@ -519,7 +540,7 @@ def _first_needed_position(backup: Backup) -> str:
 
 
 def replay_start(backup: Backup) -> str:
-    """Return the position at which a restore of this backup starts to replay."""
+    """Return the WAL or oplog position at which a restore of this backup starts to replay."""
     return backup.begins if backup.store in _NEEDS_LOG_TO_START else backup.ends
 
 
@@ -563,7 +584,7 @@ def _reason_to_keep_range(
 
 
 def _consistency_range(backup: Backup) -> tuple[str, str, str, str]:
-    """Return a backup's ID and incarnation, and the encoded start and end of the WAL that the backup needs."""
+    """Return the range of WAL that a backup needs to become consistent, as (backup ID, cluster ID, start, end)."""
     # A restore to the backup's end time also needs the commits between its last WAL record and that time.
     ends = str(backup.facts.get(WAL_ENDS, backup.ends))
     # Recovery reads a segment from its first page, which may be in an earlier range.
@@ -573,7 +594,7 @@ def _consistency_range(backup: Backup) -> tuple[str, str, str, str]:
 
 
 def _reason_to_keep_all(entries: Sequence[CatalogueEntry], reasons: Mapping[str, Sequence[str]]) -> str | None:
-    """Return the reason why nothing may expire, or None."""
+    """Return the reason why no backup may be deleted yet, such as the lack of a tested full backup, or None."""
     if not entries:
         return "there is no backup"
     for entry in restorable_entries(entries):

@@ -22,11 +22,11 @@ _PREALLOCATED_BYTES_MAX = 512 * _PAGE_BYTES
 
 
 class SourceItem(NamedTuple):
-    """The measured size of one table, collection, Redis master, object or file in a backup's source.
+    """The measured size of one table, collection, Redis master, S3 object or file that is being backed up.
 
     Attributes:
-        version: changes whenever the item may have lost an unknown amount, as by TRUNCATE.
-        removed: a counter of what it has lost in other ways, as by expiry.
+        version: A value that changes whenever the item may have shrunk by an unknown amount, for example by TRUNCATE.
+        removed: A running count of the entries that the item has lost in other ways, for example by expiry.
     """
 
     amount: int
@@ -35,7 +35,7 @@ class SourceItem(NamedTuple):
 
 
 Content = Mapping[str, tuple[int, int] | None]
-"""A low and a high estimate of the content of each database or bucket, for `losses.py`; None if it is unknown."""
+"""A low and a high estimate of the amount of data in each database or bucket, or None where it is unknown."""
 
 
 @dataclass(slots=True)
@@ -69,7 +69,10 @@ class Shortfalls(NamedTuple):
 
 
 def expect_items(before: SourceReading, after: SourceReading) -> list[ExpectedItem]:
-    """Return the items and sizes that a backup should contain, given readings from before and after it."""
+    """Return the tables, collections or files that a backup should contain, each with its expected size.
+
+    `before` and `after` are measurements of the source from before and after the backup.
+    """
     expected = []
     for name, first in before.items.items():
         if last := after.items.get(name):
@@ -80,9 +83,9 @@ def expect_items(before: SourceReading, after: SourceReading) -> list[ExpectedIt
 
 
 def without_preallocated_pages(reading: SourceReading) -> SourceReading:
-    """Lower the sizes of a primary's tables to what its standby must have.
+    """Reduce the table sizes measured on a primary to the sizes that a standby is certain to have.
 
-    COPY and concurrent inserts extend a table by many empty pages at once, which are not in the WAL.
+    COPY and concurrent inserts extend a table by many empty pages at once, and these pages are not in the WAL.
     """
     items = {}
     for name, item in reading.items.items():
@@ -92,20 +95,24 @@ def without_preallocated_pages(reading: SourceReading) -> SourceReading:
 
 
 def is_short(amount: int | None, expected_amount: int) -> bool:
-    """Return whether an item is missing, or has clearly less than expected."""
+    """Return whether a restored table, collection or file is missing, or clearly smaller than expected."""
     return amount is None or amount < RESTORED_SHARE_MIN * expected_amount
 
 
 def lacks_any(reading: SourceReading, amounts: Mapping[str, int]) -> bool:
-    """Return whether any item of `reading` is missing or too small in the backup's `amounts`.
+    """Return whether any table, collection or file in `reading` is missing or too small in the backup.
 
-    If not, the source need not be read again after the backup.
+    `amounts` has the sizes in the backup. If nothing is missing, the source need not be measured again after the
+    backup.
     """
     return any(is_short(amounts.get(name), item.amount) for name, item in reading.items.items())
 
 
 def find_shortfalls(expected: Sequence[ExpectedItem], restored: Mapping[str, int], noun: str) -> Shortfalls:
-    """Compare the amounts in a test restore with those expected. `noun` says what they count."""
+    """Find the tables, collections or files that are missing or too small in a test restore.
+
+    `noun` is the unit of the amounts, such as "byte" or "document", for use in messages.
+    """
     shortfalls = Shortfalls([], [])
     for item in expected:
         amount = restored.get(item.name)
@@ -128,7 +135,7 @@ def read_summary(backup: Backup) -> Mapping[str, Any]:
 
 
 def list_not_compared(backup: Backup) -> list[str]:
-    """Describe the parts of the source that no test restore of this backup can be compared with."""
+    """Describe the parts of the source that were not measured, so that a test restore cannot show them complete."""
     return list(read_summary(backup).get("not_compared", [NO_INVENTORY]))
 
 

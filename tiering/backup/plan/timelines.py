@@ -1,23 +1,24 @@
-"""Decide which timeline a restore follows: the one that the primary was on at the recovery target.
+"""Decide which timeline a restore follows: the timeline that the primary was on at the target time.
 
-A recovery or a failover starts a new timeline, and abandons what the previous one has beyond the fork. Timeline numbers
-do not show which one is the primary's, because any copy that is promoted gets a higher number. The times of the
-archived commits and backups do: a timeline is the primary's for as long as it is archived.
+A recovery or a failover starts a new timeline, and abandons whatever the previous timeline has after the fork. Timeline
+numbers do not show which timeline is the primary's, because any promoted copy gets a higher number. The times of the
+archived commits and backups do show it: a timeline is the primary's for as long as it is being archived.
 
-PostgreSQL follows the highest timeline, so after one recovery a time on the abandoned one silently gives the state of
-the fork. Tiering follows the timeline that was being archived at the target, which needs no record and holds for
-promotions by other tools. A restore reserves its timeline's number in the vault. Its settings are in `recovery.signal`,
-which PostgreSQL deletes when it is done.
+PostgreSQL by default follows the highest timeline, so restoring to a time on an abandoned timeline silently gives the
+state at the fork. Tiering instead follows the timeline that was being archived at the target time. This needs no extra
+records, and also works after promotions by other tools. A restore reserves its new timeline's number in the backup
+repository. The restore's settings are in `recovery.signal`, which PostgreSQL deletes when it is done.
 
-A copy that another tool promoted looks like a failover until the primary's next archived commit, for up to 30 seconds.
-If two servers choose one number, the archiver refuses the second.
+A copy that another tool has promoted looks like a failover until the primary's next archived commit, for up to 30
+seconds. If two servers choose the same timeline number, the archiver refuses the second server.
 
 Rejected alternatives:
 
 - Refusing every target on an abandoned timeline. Only one server was the primary at that time, so there is nothing to
   choose.
-- Comparing the objects' modification times. Merging small WAL objects, mirroring and copying the vault all change them.
-- A record that names the primary's timeline. Patroni and operators promote without writing it.
+- Comparing the objects' modification times. Merging small WAL objects, mirroring and copying the repository all change
+  these times.
+- A record that names the primary's timeline. Patroni and operators promote servers without writing such a record.
 - `recovery_end_command` to remove the settings. It needs a shell, and a crash can come between the end of recovery and
   the command.
 """
@@ -32,9 +33,9 @@ from itertools import pairwise
 from tiering.errors import NotFound
 
 SETTLED_AFTER = timedelta(minutes=2)
-"""How long a timeline must outlast a concurrent timeline to count as the primary's.
+"""How long a timeline must be archived after a competing timeline has stopped, to count as the primary's.
 
-An archiver commits every 30 seconds.
+This allows for the archiver's commits, which are 30 seconds apart.
 """
 
 EARLIEST = datetime.min.replace(tzinfo=UTC)
@@ -42,22 +43,22 @@ NEVER = datetime.max.replace(tzinfo=UTC)
 _MARGIN = timedelta(milliseconds=1)
 
 Interval = tuple[datetime, datetime]
-"""An open interval."""
+"""A time interval as (start, end), excluding both ends."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """One branch of a server's history, with times by the server's clock.
+    """One branch of a database server's history. All times are by the server's clock.
 
     Attributes:
-        name: PostgreSQL's timeline number, or the id of a MongoDB incarnation.
-        begins_at, ends_at: its first and its last archived commit or backup after the fork.
-        ancestors: the timelines that it descends from, oldest first.
-        fork: the position at which it left its parent.
-        forked_at: the last commit that it shares with its parent, if that is known.
-        continues: the archive has no commit or backup of the parent beyond the fork.
-        is_promotion: it was started by promoting a standby, and not by a restore.
-        is_one_backup: it was backed up once, and nothing was archived afterwards.
+        name: PostgreSQL's timeline number, or the ID of a MongoDB oplog history.
+        begins_at, ends_at: The times of the timeline's first and last archived commit or backup.
+        ancestors: The timelines that this timeline descends from, oldest first.
+        fork: The WAL or oplog position at which the timeline branched off its parent.
+        forked_at: The time of the last commit that the timeline shares with its parent, if known.
+        continues: Whether the parent has no archived commit or backup after the fork.
+        is_promotion: Whether the timeline was started by promoting a standby, rather than by a restore.
+        is_one_backup: Whether the timeline was backed up once, and nothing was archived afterwards.
     """
 
     name: str
@@ -105,7 +106,11 @@ class Timelines:
         return "; ".join(map(str, self.all))
 
     def state_of(self, timeline: Timeline) -> str:
-        """Return `current`, `ancestor` (of the current one), `abandoned`, `stray`, `unconfirmed` or `ambiguous`."""
+        """Classify a timeline by its relation to the timeline that the production server is on.
+
+        The result is `current`, `ancestor` (of the current timeline), `abandoned` (by a recovery) or `stray` (a single
+        backup of a copy). If the current timeline is unknown, the result is `unconfirmed` or `ambiguous`.
+        """
         if timeline not in self._of_primary:
             return "stray"
         if self.current is None:
@@ -115,10 +120,12 @@ class Timelines:
         return "ancestor" if timeline.name in self.current.ancestors else "abandoned"
 
     def choose(self, at: datetime | None, name: str = "") -> Timeline:
-        """Return the timeline to follow to a time, or to `latest` if that is None. `name` is the operator's choice.
+        """Return the timeline to follow in a restore to time `at` (None means latest).
+
+        If the operator has chosen a timeline, pass it as `name`.
 
         Raises:
-            NotFound: no timeline has the state at that time, or more than one has.
+            NotFound: No timeline covers that time, or more than one does.
         """
         if not self.all:
             raise NotFound("restore", self.subject, "the archive has no commit or backup", "Take a full backup.")
@@ -163,7 +170,7 @@ class Timelines:
         raise self.ambiguity_error(f"timeline {name}", "the archive has no commit or backup on that timeline")
 
     def unrecoverable_intervals(self) -> tuple[Interval, ...]:
-        """Return the intervals that `choose` refuses because no timeline, or more than one, covers them."""
+        """Return the time intervals that cannot be restored, because no timeline or several timelines cover them."""
         edges = sorted({edge for timeline in self._of_primary for edge in (timeline.begins_at, timeline.ends_at)})
         holes = []
         for begins, ends in pairwise(edges):
@@ -178,9 +185,10 @@ class Timelines:
         return tuple(holes)
 
     def abandoned_intervals(self, timeline: Timeline | None) -> tuple[Interval, ...]:
-        """Return the times that a timeline's history skips, from each fork to the first commit after it.
+        """Return the time intervals that are missing from a timeline's history, because a recovery went back in time.
 
-        `timeline` is None while there is no current one. The result is then all the time since the newest one began.
+        Each interval lasts from a fork to the first commit after the fork. If `timeline` is None, because the current
+        timeline is unknown, the result is all the time since the newest timeline began.
         """
         if timeline is None:
             return ((self._of_primary[-1].begins_at - _MARGIN, NEVER),) if self.all else ()
@@ -190,13 +198,16 @@ class Timelines:
         return tuple((branch.forked_at or EARLIEST, branch.begins_at) for branch in forks)
 
     def ambiguity_error(self, target: object, cause: str) -> NotFound:
-        """Build the error for a target that needs the operator's choice."""
+        """Build the error that asks the operator to choose a timeline or another recovery time."""
         text = format_target_time(target) if isinstance(target, datetime) else target or "latest"
         hint = "Choose a recovery time that exactly one timeline covers, or choose the timeline with --timeline."
         return NotFound("restore", f"{self.subject} to {text}", f"{cause}: {self}", hint)
 
     def _is_stray(self, timeline: Timeline) -> bool:
-        """Return whether a timeline is a single backup of a copy, taken while the primary was still being archived."""
+        """Return whether a timeline is only a one-off backup of a copy of the server, and not production's history.
+
+        Such a backup was taken while the primary was still being archived on another timeline.
+        """
         if not timeline.is_one_backup:
             return False
         for other in self.all:

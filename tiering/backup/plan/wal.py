@@ -82,12 +82,12 @@ class WalRange:
 
 @dataclass(frozen=True, slots=True)
 class LogReport:
-    """The state of a source's WAL archive.
+    """Says how far a PostgreSQL server's archived WAL allows a restore, and where the archive has gaps.
 
     Attributes:
-        ends: the furthest LSN that a full backup reaches without a gap, or 0 if there is no full backup.
-        gaps: the gaps in the PITR window.
-        needs_full: why a new full backup is needed; empty if it is not.
+        ends: The last LSN that can be restored from a full backup without a gap, or 0 if there is no full backup.
+        gaps: The missing WAL ranges within the point-in-time recovery window.
+        needs_full: The reason why a new full backup is needed, or "".
     """
 
     timeline: int
@@ -228,7 +228,7 @@ def find_gaps(spans: Spans, path: Sequence[WalRange], begins: int) -> tuple[WalR
 
 
 def is_on_path(backup: Backup, path: Sequence[WalRange]) -> bool:
-    """Return whether a backup ended on this timeline path."""
+    """Return whether a backup belongs to the history in `path`, which lists a timeline and its ancestors."""
     ends = lsn_number(backup.ends)
     timeline = int(str(backup.facts.get("timeline", 1)))
     return any(wal_range.timeline == timeline and wal_range.begins <= ends <= wal_range.ends for wal_range in path)
@@ -237,10 +237,12 @@ def is_on_path(backup: Backup, path: Sequence[WalRange]) -> bool:
 def usable_bases(
     entries: Sequence[CatalogueEntry], path: Sequence[WalRange], incarnation: str, named_id: str | None = None
 ) -> list[Backup]:
-    """Return the backups on this path that are not FAILED and whose parent is usable, newest first.
+    """Return the base backups from which a timeline can be restored, newest first.
 
-    The `named_id` backup and its chain are included even if FAILED, because the cause may have been outside the backup
-    or fixed since. An incremental backup that was never checked for missing blocks is included only if it is named.
+    `path` lists the timeline and its ancestors. FAILED backups, and incremental backups without a usable parent, are
+    left out. The backup `named_id` and its parent are included even if FAILED, because the cause may have been outside
+    the backup, or fixed since. An incremental backup that was never checked for missing blocks is included only if it
+    is `named_id`.
     """
     named_links: set[str] = set()
     for entry in entries:
@@ -384,9 +386,10 @@ def evaluate_archive(
 
 
 def choose_merges(ranges: Sequence[LogRange], segment_bytes: int, small_count_max: int) -> list[tuple[LogRange, ...]]:
-    """Select the runs of WAL ranges to merge into one object each. No run crosses a segment boundary.
+    """Choose groups of small, consecutive WAL objects in the archive to merge into one object each.
 
-    Complete segments are merged. Any other run must exceed `small_count_max` ranges.
+    No group crosses a WAL segment boundary. A group is merged if it covers a whole segment, or has more than
+    `small_count_max` objects.
     """
     groups: dict[tuple[int, int], list[LogRange]] = {}
     for log in ranges:
@@ -403,9 +406,10 @@ def choose_merges(ranges: Sequence[LogRange], segment_bytes: int, small_count_ma
 
 
 def choose_merge_run(ranges: Sequence[LogRange], count: int, bytes_max: int) -> tuple[LogRange, ...]:
-    """Return the first run of at least `count` contiguous small ranges that total at most `bytes_max`, if any.
+    """Choose consecutive small objects of the oplog archive to merge, or return an empty tuple.
 
-    Only the names are known here. A range inside another one may hold entries that arrived late, so it joins the run.
+    The result is the first sequence of at least `count` objects that total at most `bytes_max`. An object whose range
+    lies inside another object's range is included, because it may hold entries that arrived late.
     """
     small_ranges = [log for log in ranges if log.stored.stored_bytes < bytes_max // 2]
     run = list[LogRange]()
@@ -441,7 +445,7 @@ def superseded_ranges(ranges: Sequence[LogRange]) -> list[LogRange]:
 
 
 def _contiguous_run(group: Sequence[LogRange]) -> list[LogRange]:
-    """Select the contiguous ranges of a segment, starting with the first."""
+    """Return the archived pieces of one WAL segment that follow its first piece without a gap."""
     run: list[LogRange] = []
     for log in sorted(group, key=lambda log: (lsn_number(log.begins), -lsn_number(log.ends))):
         begins = lsn_number(log.begins)

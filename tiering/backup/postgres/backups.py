@@ -83,7 +83,7 @@ _RUNNING_SERVER = "a PostgreSQL data directory with a running server"
 
 
 class PostgresBackups(StoreBackups):
-    """The backups of one PostgreSQL server. Destinations are data directories."""
+    """Takes and restores the physical backups of one PostgreSQL server. A restore writes a data directory."""
 
     store = StoreName.POSTGRESQL
 
@@ -112,9 +112,9 @@ class PostgresBackups(StoreBackups):
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Restore the backup chain to a scratch server, replay WAL to the backup's end, and check every relation.
+        """Test a backup: restore it to a temporary server, replay its WAL, and check every table and index.
 
-        The restore checks each file against the manifest, and reads the backup's WAL, as `verify` does.
+        The restore also checks each file against the backup manifest and reads the backup's WAL, as `verify` does.
         """
         scratch = self._scratch_postgres()
         timeline = int(str(backup.facts["timeline"]))
@@ -287,7 +287,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def window(self) -> Window:
-        """The window spans from the end of the oldest backup to the last archived commit or backup."""
+        """Return the period to which PostgreSQL can be restored: from the oldest backup to the last archived commit."""
         with self._open_scan(self.choose_cluster(None)) as scan:
             timelines = read_timelines(scan)
             followed = timelines.by_name(str(self._timeline_number())) if self.timeline else timelines.current

@@ -24,12 +24,12 @@ def choose_cluster(
     catalogue: Catalogue, source: str, tools: PgTools, temp_parent: Path | None, at: datetime | None,
     *, named: str = "", must_be_confirmed: bool = False,
 ) -> str:  # fmt: skip
-    """Return the system identifier of the cluster to restore to a time, or to `latest` if that is None.
+    """Return the system identifier of the PostgreSQL cluster to restore to time `at` (None means latest).
 
-    `named` is the operator's choice. No WAL is read if the vault has only one cluster.
+    If the operator has chosen a cluster, pass it as `named`. No WAL is read if only one cluster was ever backed up.
 
     Raises:
-        NotFound: there is no backup, or the operator has to name another cluster.
+        NotFound: There is no backup, or the operator has to choose a cluster.
     """
     system_ids = _list_clusters(catalogue, source)
     if named in system_ids:
@@ -42,12 +42,15 @@ def choose_cluster(
 
 
 def has_several_clusters(catalogue: Catalogue, source: str) -> bool:
-    """Return whether the vault has backups or WAL of more than one cluster; raise NotFound if it has no backup."""
+    """Return whether several PostgreSQL clusters were backed up under this source name; raise NotFound if none was."""
     return len(_list_clusters(catalogue, source)) > 1
 
 
 def read_clusters(catalogue: Catalogue, source: str, tools: PgTools, temp_parent: Path | None) -> ArchivedClusters:
-    """Find the times that each cluster covers. WAL is fetched into a temporary directory in `temp_parent`."""
+    """Find the period that the backups and WAL of each PostgreSQL cluster of this source cover.
+
+    WAL is downloaded into a temporary directory under `temp_parent`.
+    """
     backups = [entry.backup for entry in catalogue.readable_entries(STORE, source)]
     clusters = []
     for system_id in _list_clusters(catalogue, source):

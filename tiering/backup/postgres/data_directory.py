@@ -22,19 +22,25 @@ _VERSION_FILE = "PG_VERSION"
 
 
 def is_volume(directory: Path) -> bool:
-    """Return whether a directory exists and cannot be renamed."""
+    """Return whether an existing directory cannot be renamed, being a mount point or having a read-only parent."""
     return directory.is_dir() and (os.path.ismount(directory) or not os.access(directory.absolute().parent, os.W_OK))
 
 
 def list_contents(directory: Path) -> list[Path]:
-    """List the entries that a recovery would replace. `PG_VERSION`, which a server needs to start, comes first."""
+    """List the files and folders in a PostgreSQL data directory that a recovery would replace.
+
+    `PG_VERSION` comes first, because no server can start once that file has been moved away.
+    """
     entries = [entry for entry in directory.iterdir() if not entry.name.startswith((_OWN_PREFIX, "lost+found"))]
     return sorted(entries, key=lambda entry: entry.name != _VERSION_FILE)
 
 
 @contextmanager
 def stage(directory: Path) -> Iterator[Path]:
-    """Yield a path to restore to, which is removed on exit unless `put_in_place` has used it."""
+    """Yield a temporary path in which to build the restored data directory that will replace `directory`.
+
+    The path is deleted after the `with` block, unless `put_in_place` has moved its contents.
+    """
     if is_volume(directory):
         # A restore also needs the parent of its destination, for WAL and for combining backups.
         with temporary_directory(f"{_OWN_PREFIX}recovered-", directory) as parent:
@@ -65,7 +71,11 @@ def put_in_place(staged: Path, directory: Path) -> Path | None:
 
 
 def _exchange_entries(staged: Path, volume: Path) -> Path | None:
-    """Move the old entries aside and the new ones in. After a crash, the volume has one whole cluster or none."""
+    """Replace the contents of a mounted data directory with the restored files in `staged`.
+
+    The old files are moved to a subfolder, whose path is returned. After a crash, the directory holds either a complete
+    cluster or one on which PostgreSQL cannot start.
+    """
     # Without the sync, a power cut could preserve the renames but lose the contents of the files.
     os.sync()
     # This folder gets its final name only when it is complete, so the next recovery adds what a crash has left out.

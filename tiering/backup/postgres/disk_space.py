@@ -16,9 +16,10 @@ from tiering.model.backup import Backup
 def find_space_shortage(
     vault: Vault, links: Sequence[Backup], wal_bytes: int, into: Path, *, can_link: bool
 ) -> StoreFull | None:
-    """Return the error for a restore that would not fit, or None.
+    """Return an error if there is not enough free disk space to restore a backup chain into `into`, or else None.
 
-    The WAL is fetched, and a chain is extracted and combined, beside `into`, which may be a mount point.
+    The parent directory of `into` needs space too, because WAL is downloaded and incremental backups are combined
+    there. It may be on a different file system.
     """
     result_bytes = links[0].size_bytes
     combining_bytes = 0
@@ -44,9 +45,10 @@ def find_space_shortage(
 
 
 def estimate_combined_bytes(full: BackupManifest, incremental: BackupManifest) -> tuple[int, int]:
-    """Return the size of the combined directory, and that of its files that cannot be hard links.
+    """Estimate the size of the data directory that pg_combinebackup builds from a full and an incremental backup.
 
-    One changed block rewrites a whole file of up to 1 GB. Any block of an incremental file may extend it.
+    Return the total size, and the size of the files that must be rewritten instead of hard-linked. One changed block
+    rewrites a whole file of up to 1 GB, and any block of an incremental file may extend the file.
     """
     result_bytes = 0
     rewritten_bytes = 0

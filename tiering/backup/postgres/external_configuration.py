@@ -37,7 +37,7 @@ host all all 127.0.0.1/32 scram-sha-256
 
 
 def save_configuration(vault: Vault, backup: Backup, configuration: ExternalConfiguration) -> Backup:
-    """Store the configuration, if there is any, and return the backup to publish."""
+    """Upload the PostgreSQL configuration from outside the data directory, and return `backup` with a link to it."""
     if not (configuration.files or configuration.settings):
         return backup
     name = f"{backup.prefix}configuration"
@@ -66,7 +66,10 @@ def verify_configuration(vault: Vault, backup: Backup) -> None:
 
 
 def load_configuration(vault: Vault, backup: Backup, directory: Path) -> tuple[ExternalConfiguration, list[str]]:
-    """Read the configuration for a restored directory, and describe how it will differ from the original's."""
+    """Download the PostgreSQL configuration that a backup saved from outside the data directory.
+
+    Also return remarks on how the restored server's configuration will differ from the original's.
+    """
     remarks = []
     try:
         configuration = _read_configuration(vault, backup)
@@ -101,7 +104,7 @@ def restore_configuration(configuration: ExternalConfiguration, directory: Path)
 
 
 def write_loopback_rules(directory: Path) -> str:
-    """Write a pg_hba.conf for local logins, and describe it."""
+    """Write a pg_hba.conf that allows only local logins, and return a remark that tells the operator so."""
     _write(directory / RULES_FILE, "w", _LOOPBACK_RULES)
     return f"{RULES_FILE} is new, and allows only peer logins and passwords from 127.0.0.1"
 

@@ -45,8 +45,9 @@ class Requirement:
     """A file, library or other resource that a PostgreSQL setting needs, but that is not in the backup.
 
     Attributes:
-        is_met: this machine is known to have it.
-        fallback: the settings with which a side copy does without it; empty if its isolation already does.
+        is_met: Whether this machine is known to have the resource.
+        fallback: Settings that let a restored copy start without the resource. Empty if the settings that isolate such
+            a copy from production already do so.
     """
 
     setting: str
@@ -60,7 +61,10 @@ class Requirement:
 
 @dataclass(frozen=True)
 class MachineSettings:
-    """The original server's settings for a restored `directory`, which will be started at `destination`."""
+    """Checks whether the settings of a restored PostgreSQL server need files or libraries that this machine lacks.
+
+    The restored files are in `directory`, and the server will be started at `destination`.
+    """
 
     settings: Mapping[str, str] = field(repr=False)
     directory: Path
@@ -68,17 +72,23 @@ class MachineSettings:
     tools: PgTools
 
     def describe_for_drill(self) -> list[str]:
-        """Return a remark that lists every external requirement, even if met, because this machine may be lost too."""
+        """Return a remark for a disaster recovery test that lists what the server needs besides its backup.
+
+        Files and libraries that this machine has are listed too, because a real disaster may destroy this machine.
+        """
         names = ", ".join(map(str, self._find_requirements()))
         return [f"a recovery also needs these things, which no backup contains: {names}"] if names else []
 
     def describe_for_primary(self) -> list[str]:
-        """Return a warning that lists the requirements that this machine is not known to meet, if there are any."""
+        """Return a warning that lists the files and libraries that the restored server needs and may not find here."""
         names = ", ".join(str(needed) for needed in self._find_requirements() if not needed.is_met)
         return [f"WARNING: make sure that the server has these, or change its settings: {names}"] if names else []
 
     def adapt_side_copy(self) -> list[str]:
-        """Override what would keep a side copy from starting, or from accepting logins, and describe that."""
+        """Override the settings that would stop a restored copy from starting or accepting logins on this machine.
+
+        Return remarks that describe the changes.
+        """
         unmet = [needed for needed in self._find_requirements() if not needed.is_met]
         overrides: dict[str, str] = {}
         for needed in unmet:
@@ -167,7 +177,7 @@ class MachineSettings:
         return is_library_installed(name, int((self.directory / "PG_VERSION").read_text()), self.tools)
 
     def _check_path(self, setting: str, text: str, fallback: Mapping[str, str]) -> Iterator[Requirement]:
-        """Yield a requirement, unless the path is unset or has been restored."""
+        """Yield a `Requirement` if a setting refers to a file or directory that the backup did not restore."""
         destination = Path(os.path.abspath(self.destination))
         path = Path(os.path.normpath(destination / text))
         if not path.is_relative_to(destination):

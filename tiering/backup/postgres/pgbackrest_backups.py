@@ -46,8 +46,8 @@ class PgBackRestBackups(PostgresBackups):
     """Manages the backups of one pgBackRest stanza. `catalogue` lists what pgBackRest's repository contains.
 
     Attributes:
-        records: the vault's catalogue.
-        rules: the policy's pgBackRest settings, which only `take` needs.
+        records: The catalogue in Tiering's own backup repository, which records the results of checks.
+        rules: The pgBackRest settings from the policy file. They are only needed to take a backup.
     """
 
     is_pgbackrest = True
@@ -58,7 +58,7 @@ class PgBackRestBackups(PostgresBackups):
     def open(
         cls, records: Catalogue, source: str, scratch_dir: Path | None = None, rules: PgBackRestRules | None = None
     ) -> PgBackRestBackups:
-        """Open a source's backups. The repository is read when it is first needed."""
+        """Create the object that manages one server's pgBackRest backups. The repository is read on first use."""
         catalogue = RepositoryCatalogue(records.vault, records=records, source=source)
         return cls(catalogue, source, scratch_dir, records=records, rules=rules)
 
@@ -69,7 +69,10 @@ class PgBackRestBackups(PostgresBackups):
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
-        """Run pgBackRest's backup, record all new backups, and return the newest. With `follow`, only record them."""
+        """Run `pgbackrest backup`, add all new backups to Tiering's catalogue, and return the newest.
+
+        If the policy file says `follow`, no backup is started, and only the existing backups are added.
+        """
         assert self.rules is not None
         repository, server_facts = admit_server(url, self.source, self.rules)
         configuration = read_external_configuration(url)
@@ -170,9 +173,10 @@ class PgBackRestBackups(PostgresBackups):
 
     @override
     def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
-        """Add the archive's gaps to a window.
+        """Return the recovery window with the gaps in pgBackRest's WAL archive added.
 
-        Only a gap after the newest backup is a defect. `repo-retention-archive` creates the earlier ones on purpose.
+        Only a gap after the newest backup is a defect. The setting `repo-retention-archive` creates earlier gaps on
+        purpose.
         """
         holes = wal.find_holes(_list_bases(archive), archive.spans, archive.path)
         return replace(window, gap="; ".join(_describe_gaps(archive)), holes=window.holes + holes)
@@ -204,7 +208,10 @@ class PgBackRestBackups(PostgresBackups):
 
 
 def admit_server(url: SecretStr, source: str, rules: PgBackRestRules) -> tuple[PgBackRest, dict[str, object]]:
-    """Check that the policy's stanza belongs to a server. Return the stanza, and the server's facts for a restore."""
+    """Check that the pgBackRest stanza in the policy file belongs to this PostgreSQL server.
+
+    Return a client for the stanza, and the details of the server that a restore will need.
+    """
     subject = f"{StoreName.POSTGRESQL}/{source}"
     if source not in rules.stanzas:
         hint = "Write `stanza: NAME` for one server, and `stanza: {hot: NAME, warm: NAME}` for two."
@@ -245,7 +252,7 @@ def _list_bases(archive: LogArchive) -> list[Backup]:
 
 
 def _describe_gaps(archive: LogArchive) -> list[str]:
-    """Describe the gaps after the start of the newest backup."""
+    """Describe the gaps in pgBackRest's WAL archive after the start of the newest backup."""
     if not (bases := _list_bases(archive)):
         return ["a new full backup is needed: this timeline has no usable backup"]
     gaps = wal.find_gaps(archive.spans, archive.path, lsn_number(bases[0].begins))

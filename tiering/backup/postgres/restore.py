@@ -52,7 +52,10 @@ log = logging.getLogger(__name__)
 
 
 class RestorePurpose(Enum):
-    """What a restored server is for. Only a scratch server, which is never archived, reserves no timeline."""
+    """The purpose of a restored PostgreSQL server: a new primary, a copy beside production, or a temporary test.
+
+    A temporary (SCRATCH) server is never archived, so no timeline number is reserved for it.
+    """
 
     PRIMARY = auto()
     SIDE_COPY = auto()
@@ -61,14 +64,14 @@ class RestorePurpose(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ResolvedTarget:
-    """A resolved recovery target.
+    """The backups and the exact WAL position that a PostgreSQL restore needs to reach its recovery target.
 
     Attributes:
-        links: the backup chain, starting with the full backup.
-        stop: the LSN of the last record to replay.
-        beyond: the LSN of the next record, or 0 if there is none.
-        last_included: the last commit replayed, or None if there is none since the base backup.
-        first_excluded: the first commit that is not replayed.
+        links: The backups to restore: the full backup, followed by an incremental backup if one is used.
+        stop: The LSN of the last WAL record to replay.
+        beyond: The LSN of the next WAL record, or 0 if there is none.
+        last_included: The last commit that is replayed, or None if there is none since the base backup.
+        first_excluded: The first commit that is not replayed.
     """
 
     links: tuple[Backup, ...]
@@ -87,11 +90,11 @@ class ResolvedTarget:
 
 @dataclass(frozen=True, slots=True)
 class RestoredDirectory:
-    """A data directory that recovers to its target when a server is started on it.
+    """A restored PostgreSQL data directory. A server that starts on it replays WAL up to the recovery target.
 
     Attributes:
-        tablespaces: the original locations of the tablespaces that recovery creates inside the directory instead.
-        remarks: the other ways in which the server will differ from the original.
+        tablespaces: The original locations of the tablespaces that the replay will create inside the directory instead.
+        remarks: Notes on other ways in which the server will differ from the original.
     """
 
     directory: Path
@@ -113,19 +116,20 @@ def restore_directory(
     progress: Progress = no_progress,
     destination: Path | None = None,
 ) -> RestoredDirectory:
-    """Build a data directory that recovers to `target`. No server is started.
+    """Restore a base backup and its WAL into a PostgreSQL data directory, ready to recover to `target`.
 
-    `into` must be empty or new, on a file system with space for the whole backup chain. `incarnation` defaults to the
-    cluster of `backup_id` or of the target, and `backup_id` to the newest backup that ends before the target.
-    `destination` is where the caller will move the directory.
+    No server is started. `into` must be empty or new, on a file system with space for the whole backup chain.
+    `backup_id` defaults to the newest backup that ends before the target. `incarnation` is the cluster's system
+    identifier, and defaults to the cluster of `backup_id` or of the target. `destination` is where the caller will move
+    the directory.
 
     Raises:
         AlreadyExists: `into` is not empty.
-        NotFound: the target cannot be reached; the message says which targets can.
-        CorruptCopy: a stored object is damaged.
-        KeyMissing: the encryption key is not configured.
-        StoreFull: there is not enough disk space.
-        StoreUnavailable: the bucket is unreachable.
+        NotFound: The target cannot be reached. The message says which targets can.
+        CorruptCopy: An object in the backup repository is damaged.
+        KeyMissing: The encryption key is not configured.
+        StoreFull: There is not enough disk space.
+        StoreUnavailable: The backup bucket is unreachable.
     """
     if into.exists() and (not into.is_dir() or any(into.iterdir())):
         raise AlreadyExists(
@@ -212,7 +216,7 @@ def _describe_omissions(backup: Backup, directory: Path) -> list[str]:
 
 
 def _choose_timeline(scan: WalScan, target: RecoveryTarget, backup_id: str | None) -> int:
-    """Return the timeline to follow to a target; raise NotFound if that needs the operator's choice."""
+    """Return the number of the PostgreSQL timeline that leads to a recovery target; raise NotFound if ambiguous."""
     if len(scan.archive.spans) < 2 or (target.timeline and target.at is None):
         return target.timeline or max(scan.archive.spans, default=0)
     timelines = read_timelines(scan)
@@ -235,7 +239,10 @@ def _choose_timeline(scan: WalScan, target: RecoveryTarget, backup_id: str | Non
 def resolve_target(
     catalogue: Catalogue, scan: WalScan, target: RecoveryTarget, source: str, backup_id: str | None = None
 ) -> ResolvedTarget:
-    """Resolve a target to a backup chain and a WAL record; raise NotFound if it cannot be reached."""
+    """Find the backups to restore and the last WAL record to replay for a recovery target.
+
+    Raise NotFound if the target cannot be reached.
+    """
     entries = catalogue.entries(StoreName.POSTGRESQL, source)
     path = scan.archive.path
     bases = wal.usable_bases(entries, path, scan.incarnation, backup_id)
@@ -316,7 +323,10 @@ def _write_base_backup(
 
 
 def _mark_archived(directory: Path) -> None:
-    """Keep the server from archiving the restored WAL again: the last segment is padded, and so differs."""
+    """Mark the restored WAL files as already archived, so that the server does not archive them again.
+
+    The last segment is padded with zeros, so it would differ from the copy in the archive.
+    """
     files = [file for file in directory.iterdir() if file.is_file()]
     (directory / "archive_status").mkdir(mode=0o700, exist_ok=True)
     for file in files:
@@ -337,7 +347,10 @@ def _unpack_backup(
 
 @contextmanager
 def _raising_store_full(into: Path) -> Iterator[None]:
-    """Raise StoreFull when the disk fills up: the WAL's size is not known in advance, and the disk may be shared."""
+    """Convert a "disk full" error inside the `with` block to StoreFull.
+
+    Checking the space in advance is not enough, because the WAL's size is unknown and other programs may use the disk.
+    """
     try:
         yield
     except OSError as exc:

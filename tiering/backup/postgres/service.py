@@ -26,7 +26,10 @@ from tiering.stores.owner.plan import VAULT
 STANDBY_SLOT_SECONDS = 10.0
 PATRONI_RETRY_SECONDS = 60.0
 SHUTDOWN_SECONDS = 5.0
-"""How long shutdown waits for a running full backup. Retention deletes what an abandoned one has stored."""
+"""How long the WAL archiver waits for a running full backup when it shuts down.
+
+If the backup is abandoned, the retention job later deletes its partial data.
+"""
 
 
 class WalArchiveService(Service):
@@ -126,9 +129,10 @@ class WalArchiveService(Service):
                 reported = problems
 
     def _require_owner(self) -> None:
-        """Check again that the configured database owns the backup repository.
+        """Check again that the configured database is the one that is allowed to write to the backup repository.
 
-        The repository's own guard repeats this check only when the ownership record changes, not when the server does.
+        The repository's built-in check is repeated only when its ownership record changes, and so would not notice a
+        different server.
         """
         standalone_guard(self._settings, VAULT)(False)
 

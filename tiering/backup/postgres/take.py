@@ -1,8 +1,10 @@
-"""Stream a full or incremental PostgreSQL base backup to the vault, and publish it once its WAL is archived.
+"""Stream a full or incremental PostgreSQL base backup to the backup repository.
 
-An incremental backup is based on the newest full backup, not on the previous incremental one. A restore therefore needs
-at most two backups, and a damaged incremental backup affects no other. Taking one needs only the parent's manifest,
-which is stored as a separate object.
+The backup is added to the catalogue once the WAL that it needs has been archived.
+
+An incremental backup is based on the newest full backup, not on the previous incremental backup. A restore therefore
+needs at most two backups, and a damaged incremental backup affects no other backup. Taking an incremental backup needs
+only the parent's manifest, which is stored as a separate object.
 """
 
 from __future__ import annotations
@@ -42,16 +44,17 @@ def take_postgres_backup(
     now: datetime,
     progress: Progress = no_progress,
 ) -> Backup:
-    """Take and publish a backup.
+    """Take a physical backup of a PostgreSQL server, and add it to the catalogue of backups.
 
-    The user must be allowed to replicate, and to read pg_settings and the list of databases. An incremental backup
-    falls back to a full one if it has no parent, or if the server omits changed blocks from it.
+    The user must be allowed to replicate, and to read pg_settings and the list of databases. A full backup is taken
+    instead of an incremental backup if there is no parent, or if the server omits changed blocks.
 
     Raises:
-        LeaseHeld: another backup of this server is running.
-        NotFound: the backup's WAL is not available.
-        Unsupported: the server is too old for incremental backups.
-        PermanentError: the server is a side copy or has tablespaces, or an incremental backup lacks summarize_wal.
+        LeaseHeld: Another backup of this server is running.
+        NotFound: The backup's WAL is not available.
+        Unsupported: The server is too old for incremental backups.
+        PermanentError: The server is a restored copy beside production, or has tablespaces. Also raised for an
+            incremental backup if summarize_wal is off.
     """
     with catalogue.lease(StoreName.POSTGRESQL, source, f"{kind} backup", now):
         parent = None

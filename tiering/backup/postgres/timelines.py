@@ -63,7 +63,7 @@ def read_timelines(scan: WalScan) -> Timelines:
 
 
 def _read_commits(scan: WalScan, backups: Sequence[Backup]) -> tuple[list[datetime], int, datetime | None]:
-    """Read the commits that delimit a timeline.
+    """Find the first and the last archived commit of a PostgreSQL timeline, and the commit before its fork.
 
     Returns:
         The times of its first and last commit, the LSN that its commits and backups reach, and the time of its fork.

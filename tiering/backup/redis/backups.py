@@ -61,7 +61,7 @@ class RedisBackups(StoreBackups):
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Start scratch servers on the backup, and compare their key counts and slots with those recorded."""
+        """Test a Redis backup: load it into temporary servers, and check their key counts and hash slots."""
         with (
             self.catalogue.record_check(backup, BackupState.PROVEN, now) as details,
             open_loaded_backup(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy,
@@ -122,7 +122,7 @@ class RedisBackups(StoreBackups):
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """Check that every slot is served. The keys were counted when they were loaded."""
+        """Check that a restored Redis cluster serves every hash slot. Key counts were checked during loading."""
         topology = read_topology(restored.url)
         if topology.is_cluster and topology.slots_served != SLOTS:
             return (Defect("wrong_slot_map", self.subject, f"{topology.slots_served} of {SLOTS} slots are served"),)

@@ -50,12 +50,13 @@ it starts a standalone server. See `embedded/scratch/redis.py`.
 
 @dataclass(frozen=True, slots=True)
 class LoadedRedisBackup:
-    """A backup that is running on scratch servers.
+    """A Redis backup that has been loaded into temporary servers.
 
     Attributes:
-        urls: the masters, in the backup's order, with the logical database that was backed up.
-        expired: the number of keys whose TTL had passed when they were loaded.
-        master_keys: the number of keys that each master found in its files, including the expired ones.
+        urls: The URLs of the temporary masters, in the backup's order. Each selects the logical database that was
+            backed up.
+        expired: The number of keys whose TTL had passed when they were loaded.
+        master_keys: The number of keys that each master found in its files, including the expired keys.
     """
 
     backup: Backup
@@ -69,7 +70,7 @@ class LoadedRedisBackup:
 def open_loaded_backup(
     catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path | None = None
 ) -> Iterator[LoadedRedisBackup]:
-    """Start scratch servers on a backup, and compare them with the key counts and slots that it recorded.
+    """Load a Redis backup into temporary servers, and check their key counts and hash slots against the backup's.
 
     Raises:
         CorruptCopy: an object is damaged, in which case no server was started, or a key count differs.
@@ -175,7 +176,7 @@ def _undone_on_error(into: SecretStr, scratch: Path | None) -> Iterator[KeyUndoL
 
 
 def _undo_writes(undo_log: KeyUndoLog) -> str:
-    """Restore the replaced keys, and describe the destination's state."""
+    """Undo the writes of a failed Redis restore, and return a sentence that describes the destination's state."""
     try:
         undo_log.undo()
     except TieringError:
@@ -184,7 +185,10 @@ def _undo_writes(undo_log: KeyUndoLog) -> str:
 
 
 def _choose_sources(copy: LoadedRedisBackup, into: SecretStr) -> tuple[SecretStr, ...]:
-    """Return the URLs to copy from. A standalone server's snapshot has all logical databases, and one is restored."""
+    """Return the URLs of the temporary Redis servers from which to copy the restored keys.
+
+    A standalone server's snapshot contains all logical databases, but only one of them is restored.
+    """
     if copy.backup.facts["is_cluster"]:
         return copy.urls
     [url] = copy.urls
@@ -227,7 +231,10 @@ def _write_file(catalogue: Catalogue, objects: Sequence[StoredObject], path: Pat
 
 
 def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -> tuple[int, int]:
-    """Compare a server's keys with its snapshot's record, and return the numbers of loaded and expired keys."""
+    """Check that a temporary Redis server has loaded the keys that the backup recorded for one master.
+
+    Return the number of loaded keys and the number of expired keys.
+    """
     state = read_loaded_keys(url)
     subject = f"{backup.backup_id} master {part.node_id[:8]}"
     if part.files:

@@ -39,14 +39,14 @@ _SPARE_BYTES = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class MasterNodeBackup:
-    """One master's part of a backup.
+    """The part of a Redis backup that belongs to one master node.
 
     Attributes:
-        slots: the inclusive slot ranges that it served; empty for a standalone server.
-        keys: the number of keys, as reported by the server.
-        expiring: the number of keys that have a TTL.
-        offset: the replication offset.
-        files: for an AOF backup, the name and the objects of each file, starting with the manifest.
+        slots: The inclusive ranges of hash slots that the master served. Empty for a standalone server.
+        keys: The number of keys, as reported by the server.
+        expiring: The number of keys that have a TTL.
+        offset: The master's replication offset.
+        files: For an AOF backup, the name and the stored objects of each file, starting with the AOF manifest.
     """
 
     node_id: str
@@ -144,7 +144,7 @@ def check_slots_stable(topology: ClusterTopology, source: str) -> None:
 
 
 def master_parts(backup: Backup) -> list[MasterNodeBackup]:
-    """Parse the masters' parts from a backup's facts; raise PermanentError if it is not a Redis backup."""
+    """Return the part of a Redis backup for each master node; raise PermanentError if it is not a Redis backup."""
     objects = {stored.name: stored for stored in backup.objects}
 
     def parse_master(part: dict[str, Any]) -> MasterNodeBackup:
@@ -173,7 +173,7 @@ def master_parts(backup: Backup) -> list[MasterNodeBackup]:
 
 
 def snapshot_time(backup: Backup) -> datetime:
-    """Return the time up to which all snapshots of a backup are complete."""
+    """Return the time up to which a Redis backup contains all writes, on every master."""
     return datetime.fromisoformat(str(backup.facts["moment"]))
 
 

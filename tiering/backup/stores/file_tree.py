@@ -116,11 +116,13 @@ class RetryingReader:
         self.is_gone = False
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield the bytes of every attempt. Only the last attempt is valid.
+        """Yield the file's contents in blocks, starting over if the file changes while it is being read.
+
+        Only the bytes of the last attempt, which start at the offset `begin`, are valid.
 
         Raises:
-            AccessDenied: the file is not readable.
-            PermanentError: an I/O error occurred.
+            AccessDenied: The file is not readable.
+            PermanentError: An I/O error occurred.
         """
         offset = 0
         for _ in range(ATTEMPTS):
@@ -172,9 +174,10 @@ def _change_signature(info: os.stat_result) -> tuple[int, ...]:
 
 
 class TreeWriter:
-    """Writes a tree into an empty directory. Paths are resolved from its descriptor, without following links.
+    """Writes restored files, directories and links into an empty directory, and never outside it.
 
-    Parents must be added first. Symbolic links are created last, so nothing is written through one.
+    Parent directories must be added first. Paths are resolved without following links, and symbolic links are created
+    last, so that nothing is written through a link.
     """
 
     def __init__(self, root: Path) -> None:
@@ -198,7 +201,7 @@ class TreeWriter:
         os.close(self._root)
 
     def add(self, node: TreeNode, blocks: Iterable[bytes] = ()) -> None:
-        """Write one node. A file's bytes are checked against its hash.
+        """Restore one file, directory or symbolic link. A file's contents are checked against its recorded hash.
 
         Raises:
             CorruptCopy: its path is invalid or its hash differs; the file is not kept.
@@ -307,7 +310,10 @@ def _apply_metadata(descriptor: int, node: TreeNode) -> None:
 
 
 def _points_outside(node: TreeNode) -> bool:
-    """Return whether a link may point outside the tree. A `..` after a name may, since that name can be a link."""
+    """Return whether a symbolic link may point outside the restored directory.
+
+    A target such as `a/../b` counts too, because `a` could itself be a link.
+    """
     parts = PurePosixPath(node.target).parts
     levels_up = parts.count("..")
     return node.target.startswith("/") or levels_up > node.path.count("/") or ".." in parts[levels_up:]

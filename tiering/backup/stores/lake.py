@@ -1,4 +1,4 @@
-"""List the objects that the lake's Iceberg catalog and the ledger reference.
+"""List the S3 objects that the Iceberg tables and Tiering's metadata tables refer to.
 
 The caller supplies the function that reads metadata, so lost objects can be read from a backup instead.
 """
@@ -25,13 +25,13 @@ Read = Callable[[str], bytes]
 
 @dataclass(frozen=True, slots=True)
 class ObjectReference:
-    """A reference to a lake object.
+    """An S3 object that an Iceberg table or Tiering's metadata refers to.
 
     Attributes:
-        location: `s3://bucket/key`.
-        size: in bytes; -1 if unknown.
-        sha256: empty if unknown.
-        is_needed: the object holds live data. Otherwise it is a superseded copy within its undo window.
+        location: The object's URL, `s3://bucket/key`.
+        size: The size in bytes, or -1 if unknown.
+        sha256: The hash of the contents, or "" if unknown.
+        is_needed: Whether the object holds current data, rather than an old copy that is only kept for undo.
     """
 
     location: str
@@ -41,7 +41,7 @@ class ObjectReference:
 
 
 def ledger_references(database: Postgres) -> list[ObjectReference]:
-    """List the lake objects that the ledger references."""
+    """List the S3 objects that Tiering's metadata tables refer to."""
     with database.transaction("read", "ledger", read_only=True) as connection:
         rows = list_referenced_files(connection)
     lake = [row for row in rows if is_object_url(str(row[0]))]

@@ -9,9 +9,10 @@ CACHE_BYTES = 32 << 20
 
 
 class ObjectCache:
-    """Keeps the objects that were loaded first, until it is full. Thread-safe.
+    """Caches the backup objects that are downloaded first, until the cache is full. Thread-safe.
 
-    Nothing is evicted: a check returns to what it began with, such as a listing or a dump's table of contents.
+    Nothing is evicted, because a verification rereads mainly the objects that it began with, such as a backup's table
+    of contents.
     """
 
     def __init__(self, size_bytes_max: int = CACHE_BYTES) -> None:

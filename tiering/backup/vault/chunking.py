@@ -37,7 +37,7 @@ def _find_cut(data, gear, min_length, mask):
 
 
 def gear_table(secret: bytes) -> np.ndarray:
-    """Derive the gear table from a secret."""
+    """Derive from a secret the 256 random numbers that the rolling hash for content-defined chunking uses."""
     return np.frombuffer(hashlib.shake_256(secret).digest(256 * 8), dtype="<u8").astype(np.uint64)
 
 

@@ -1,4 +1,4 @@
-"""Compress vault frames with zstd, or with snappy followed by zstd, whichever gives the smaller result.
+"""Compress blocks of backup data with zstd, or with snappy followed by zstd, whichever gives less output.
 
 In pages whose rows or index entries differ in little more than a counter, snappy's output repeats, and zstd compresses
 those repeats. An index on a sequence shrinks to a seventh of its size under zstd alone, in half the time. Text and
@@ -23,7 +23,10 @@ _INNER = struct.Struct("<I")
 
 
 def compress(frame: memoryview) -> Compressed:
-    """Compress a frame with the best method for a sample from its middle; keep it plain if that is no larger."""
+    """Compress a block of backup data with the method that works best on a sample of it.
+
+    Return the method and the bytes. The block is left uncompressed if compression does not make it smaller.
+    """
     sample = frame[len(frame) // 2 :][:SAMPLE_BYTES]
     method = min((_zstd, _snappy_zstd), key=lambda method: len(method(sample)[1]))
     return min((PLAIN, frame), method(frame), key=lambda result: len(result[1]))

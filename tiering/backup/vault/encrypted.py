@@ -66,9 +66,9 @@ THREADS = 4
 PART_BYTES_MIN = 8 << 20
 PART_BYTES = 32 << 20
 PART_SHARE = 1 / 64
-"""The size of a stream's next part, as a fraction of the bytes read so far.
+"""The size of each uploaded part of a large backup, as a fraction of the bytes read so far.
 
-The parts in flight, which must be sent again after an outage, thus remain a small share of the stream.
+Parts grow only slowly, so that an outage of the object store wastes only a small share of the upload.
 """
 
 BLOCK_BYTES = 256 << 10
@@ -91,8 +91,11 @@ _WITH_RETRIES = Retrying(
     stop=stop_after_attempt(8),
     reraise=True,
 )
-"""Retries throttling and S3's 409 for about a minute, since the backup may already have run for hours. This is safe
-because names are write-once and hashes are compared."""
+"""Retries an upload for about a minute after throttling or an S3 409 conflict.
+
+A backup may already have run for hours, so it should not fail at once. Retrying is safe, because objects are never
+overwritten and hashes are compared.
+"""
 
 
 class Vault:
@@ -106,9 +109,10 @@ class Vault:
         self._intact: set[StoredObject] | None = None
 
     def for_one_check(self) -> Vault:
-        """Return a copy of the vault that caches downloads, and remembers which objects it has verified.
+        """Return a copy of this backup repository client that caches downloads and remembers what it has verified.
 
-        Use it for only one check or test restore: it does not notice later damage to what it has read.
+        Use the copy for only one verification or test restore, because it does not notice later damage to objects that
+        it has read.
         """
         vault = copy.copy(self)
         vault._cache = ObjectCache()
@@ -116,18 +120,21 @@ class Vault:
         return vault
 
     def has_checked(self, stored: StoredObject) -> bool:
-        """Return whether this vault has already verified an object. Only a vault from `for_one_check` remembers."""
+        """Return whether this backup object has already been downloaded and verified during the current check.
+
+        This is always false unless the repository client came from `for_one_check`.
+        """
         return self._intact is not None and stored in self._intact
 
     def without_waits(self) -> Vault:
-        """Return a copy of the vault that neither waits out an outage nor applies rate limits."""
+        """Return a copy of this backup repository client that fails at once in an outage, and has no rate limits."""
         vault = copy.copy(self)
         vault.transfer = Transfer()
         return vault
 
     @property
     def key_ids(self) -> tuple[str, ...]:
-        """The ids of the configured keys. The first is that of the key that encrypts."""
+        """The IDs of the configured encryption keys. The first key is used to encrypt new objects."""
         return self._keys.ids()
 
     def put(self, name: str, data: bytes) -> StoredObject:
@@ -185,26 +192,33 @@ class Vault:
         return tuple(parts)
 
     def read(self, name: str, *, ratio: int = RECORD_RATIO_MAX, limit: int = 0) -> bytes:
-        """Return the plaintext of a small object.
+        """Download and decrypt an object from the backup repository, and return its contents.
 
-        The plaintext of a large object may be `ratio` times its stored size. Up to `limit` bytes are always accepted.
+        To guard against decompression bombs, the contents of a large object may be at most `ratio` times its stored
+        size. Up to `limit` bytes are always accepted.
 
         Raises:
-            NotFound: the object does not exist.
-            CorruptCopy: it fails authentication under this name, or exceeds the size limit.
-            KeyMissing: its key is not in the keyring.
+            NotFound: The object does not exist.
+            CorruptCopy: The object is damaged, was stored under another name, or exceeds the size limit.
+            KeyMissing: The object's encryption key is not configured.
         """
         return _join_frames(self._decrypt_object(name, self._load_ciphertext(name), ratio, limit))
 
     def fetch(self, stored: StoredObject) -> bytes:
-        """Return the plaintext of a part, after checking the object against its hash in the catalogue.
+        """Download and decrypt one object of a backup, and check it against the hash that the backup recorded.
 
-        Raises as `read`, and CorruptCopy if the object is an older one with the same name.
+        Raises:
+            NotFound: The object does not exist.
+            CorruptCopy: The object is damaged, or is a different object with the same name.
+            KeyMissing: The object's encryption key is not configured.
         """
         return _join_frames(self.fetch_frames(stored))
 
     def fetch_frames(self, stored: StoredObject, cancelled: threading.Event | None = None) -> deque[bytes]:
-        """Like `fetch`, without the copy that joins the frames."""
+        """Download, verify and decrypt one object of a backup, and return its contents as separate blocks.
+
+        Unlike `fetch`, this avoids copying the blocks into a single buffer.
+        """
         body = self._load_ciphertext(stored.name, cancelled)
         frames = self._decrypt_object(stored.name, body)
         is_recorded = not stored.sha256 or hashlib.sha256(body).hexdigest() == stored.sha256
@@ -218,9 +232,10 @@ class Vault:
         return frames
 
     def stream(self, objects: Sequence[StoredObject]) -> BinaryIO:
-        """Open parts as one plaintext stream with read-ahead. Each part is checked before any of it is returned.
+        """Open the objects of a backup as one decrypted stream. The next objects are downloaded in advance.
 
-        Reading raises as `fetch`. Close the stream to stop its threads.
+        Each object is verified before any of its bytes are returned, so reading may raise CorruptCopy, NotFound or
+        KeyMissing. Close the stream to stop its threads.
         """
         return cast(BinaryIO, io.BufferedReader(_PartStream(self, objects), buffer_size=64 << 10))
 
@@ -245,7 +260,10 @@ class Vault:
             self.transfer.run(lambda: self._objects.delete(names))
 
     def drop_unfinished(self, older_than: datetime) -> None:
-        """Remove the partial files that killed writers left in a directory. Uploads to a bucket are single requests."""
+        """Delete the partial files that killed processes left in a backup directory before the time `older_than`.
+
+        An S3 bucket needs no such cleanup, because each upload is a single request.
+        """
         if isinstance(self._objects, BackupDirectory):
             self._objects.drop_unfinished(older_than)
 
@@ -440,13 +458,13 @@ def _encrypt_and_free(
 
 
 def _drain_results(frames: deque[Future[bytes]]) -> Iterator[bytes]:
-    """Yield the results in order, releasing each one."""
+    """Yield the results of these futures in order, removing each future from the queue to free its memory."""
     while frames:
         yield frames.popleft().result()
 
 
 def _join_frames(frames: deque[bytes]) -> bytes:
-    """Concatenate the frames, releasing each one."""
+    """Concatenate decrypted blocks into one `bytes`, removing each block from the queue to free its memory."""
     if len(frames) == 1:
         return frames.pop()
     plain = io.BytesIO()

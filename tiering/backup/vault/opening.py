@@ -1,4 +1,4 @@
-"""Open the vault and other buckets from the settings."""
+"""Open the backup repository and the other S3 buckets, as configured in the settings."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tiering.stores.ports import Bucket
 
 
 def open_vault(settings: Settings | RecoverySettings, *, for_transfer: bool = False) -> Vault:
-    """Open the configured vault; raise SettingsError if the encryption key is missing or malformed.
+    """Open the configured backup repository; raise SettingsError if the encryption key is missing or malformed.
 
-    `for_transfer` is for backups and restores, which wait out an outage and keep to the rate limits. Archivers and
-    health checks have to report an outage instead.
+    Set `for_transfer` for backups and restores, so that requests are retried during an outage and obey the bandwidth
+    limits. Archivers and health checks leave it unset, because they have to report an outage at once.
     """
     if settings.backup_key is None:
         hint = (
@@ -47,7 +47,11 @@ def _transfer_of(settings: Settings | RecoverySettings) -> Transfer:
 
 
 def open_bucket(settings: Settings | RecoverySettings, name: str) -> Bucket:
-    """Open a bucket at the lake's endpoint. With full settings, only the owner can write to it."""
+    """Open a bucket on the S3 endpoint that stores the Parquet files.
+
+    If `settings` includes the databases, writes are refused unless the configured database is the bucket's registered
+    owner.
+    """
     bucket = open_unguarded_bucket(settings, name)
     if isinstance(settings, Settings):
         return bucket.with_guard(standalone_guard(settings, LAKE if name == settings.lake_bucket else FILES))

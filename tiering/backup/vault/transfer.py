@@ -95,15 +95,18 @@ class Transfer:
                 return result
 
     def for_other_store(self) -> Transfer:
-        """Return a transfer for another store, such as the lake's, with the same outage limit and no rate limits."""
+        """Return a `Transfer` for requests to another object store, with the same retry period and no rate limits."""
         return Transfer(self.outage_seconds)
 
     def stop_waiting(self) -> None:
-        """Let the waiting requests fail at their next attempt. An exiting process waits for their threads."""
+        """Stop retrying during an outage, so that waiting requests fail and do not delay the process's exit."""
         self.outage_seconds = 0
 
     def record_answer(self) -> None:
-        """Record that the store has answered a request that did not go through `run`."""
+        """Note that the object store has answered a request made elsewhere, so that later failures are retried.
+
+        `run` does not retry requests to a store that has never answered, because its address may be wrong.
+        """
         self._has_answered = True
 
 

@@ -73,7 +73,10 @@ class LogicalBackups(StoreBackups):
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Restore into scratch databases, which builds every index and constraint, and compare every table."""
+        """Test a pg_dump backup by restoring it into temporary databases and comparing each table's checksum.
+
+        The restore also builds every index and constraint.
+        """
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details:
             manifest = read_manifest(self.catalogue, backup)
             with self._open_scratch(manifest) as urls:
@@ -103,7 +106,10 @@ class LogicalBackups(StoreBackups):
 
     @override
     def describe_contents(self, place: str) -> str | None:
-        """Return None if the destination is empty, and raise otherwise: a dump never overwrites, even with approval."""
+        """Return None if the destination databases are empty, and raise an error otherwise.
+
+        A pg_dump backup never overwrites existing data, even with approval.
+        """
         self._require_destinations(place, read_manifest(self.catalogue, self.newest_entry().backup))
         return None
 
@@ -133,7 +139,7 @@ class LogicalBackups(StoreBackups):
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """Report no defect, because the restore has already compared every table with the snapshot."""
+        """Return no defects: restoring a pg_dump backup already compares every table with its recorded checksum."""
         return ()
 
     @override
@@ -258,7 +264,7 @@ class LogicalBackups(StoreBackups):
 
 
 def read_manifest(catalogue: Catalogue, backup: Backup) -> list[DumpedDatabase]:
-    """Describe the databases of a logical backup, the hot one first."""
+    """Download the description of each database in a pg_dump backup. The hot (application) database comes first."""
     data = catalogue.vault.fetch(backup.objects[0])
     return parse_dump_manifest(data, backup.facts.get("format_version"), backup.backup_id)
 

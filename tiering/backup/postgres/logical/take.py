@@ -42,12 +42,13 @@ _NAMES_MAX = 10
 
 
 def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: datetime, progress: Progress) -> Backup:
-    """Take and publish a logical backup.
+    """Back up a server's configured databases with pg_dump, and add the backup to the catalogue.
 
     Raises:
-        LeaseHeld: another backup of this source is running.
-        AccessDenied: our role cannot read a tiered table.
-        CommitConflict: moves or a migration prevented a snapshot. Retry.
+        LeaseHeld: Another backup of this server is running.
+        AccessDenied: Tiering's role cannot read a table that the policy file lists.
+        CommitConflict: Running moves or a schema migration prevented a consistent snapshot. The backup should be
+            retried.
     """
     # A late or retried flow run passes its scheduled start. A recovery to that time must not get later writes.
     now = max(now, datetime.now(UTC))
@@ -124,7 +125,7 @@ def _list_left_out(manifest: list[DumpedDatabase], databases: list[str]) -> list
 
 
 def database_urls(settings: Settings, source: str) -> list[SecretStr]:
-    """Return the configured databases of a source, the hot one first."""
+    """Return the URLs of the configured databases on one PostgreSQL server, with the hot database first."""
     if source == MAIN and not settings.is_one_database:
         return [settings.hot_pg_url, settings.warm_pg_url]
     return [settings.warm_pg_url if source == "warm" else settings.hot_pg_url]
@@ -147,7 +148,7 @@ def describe_omitted(relations: list[str]) -> str:
 
 
 def find_dump_tools(major: int) -> PgTools:
-    """Return the programs of a major version, or else of a later one; raise SettingsError if there are none."""
+    """Find pg_dump and pg_restore of this PostgreSQL major version or a later one; raise SettingsError if missing."""
     default_bin = None
     with suppress(StackError):
         default_bin = find_postgres_bin()
@@ -160,7 +161,7 @@ def find_dump_tools(major: int) -> PgTools:
 
 
 def _record_migrations(settings: Settings, datasets: list[Dataset]) -> None:
-    """Record the latest schema changes in the ledger.
+    """Record the latest schema changes of the application's tables in Tiering's metadata, before a dump.
 
     A dump does not preserve attribute numbers, so a renamed column could not be traced after a restore.
     """

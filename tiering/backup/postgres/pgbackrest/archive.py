@@ -24,7 +24,10 @@ _SEGMENT_FILE = re.compile(r"([0-9A-F]{24})-[0-9a-f]{40}(\.(gz|bz2|lz4|zst))?")
 
 
 class RepositoryArchive(LogArchive):
-    """The WAL of a backup's cluster. With `begins`, the directories before that LSN are not listed."""
+    """Reads the WAL that a pgBackRest repository holds for the cluster from which a backup was taken.
+
+    If `begins` is given, the WAL directories before that LSN are not listed.
+    """
 
     def __init__(self, catalogue: Catalogue, backup: Backup, timeline: int = 0, begins: int | None = None) -> None:
         self._repository = repository_of(backup)

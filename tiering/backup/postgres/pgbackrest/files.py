@@ -11,7 +11,7 @@ from tiering.stores.temporary import temporary_directory
 
 
 def restore_files(backup: Backup, into: Path) -> None:
-    """Fill an empty directory. A server that is started on it does not use the repository."""
+    """Restore a pgBackRest backup into an empty directory, configured so that it does not use the repository."""
     # pgBackRest does not put tablespaces inside the data directory, so both are moved afterwards.
     with temporary_directory(".tiering-pgbackrest-", into.resolve()) as temp_dir:
         data_dir = Path(temp_dir) / "data"

@@ -38,12 +38,12 @@ def record_backups(
 ) -> list[Backup]:
     """Synchronize Tiering's catalogue with a pgBackRest repository, and return its backups, oldest first.
 
-    New backups are recorded, and the records of expired backups are removed.
-
-    Only the newest backup gets a source inventory, because the source may have changed since the others.
+    New backups are recorded, and the records of expired backups are removed. Table sizes, which a test restore uses to
+    check completeness, are saved only for the newest backup, because the tables may have changed since the older
+    backups.
 
     Raises:
-        NotFound: the stanza has no backup. No record is removed then, because it may be the wrong repository.
+        NotFound: The stanza has no backup. No record is removed then, because the repository may be the wrong one.
     """
     info = repository.read_info()
     backups = parse_backups(info, source, {**server_facts, "recorded_at": now.isoformat()})

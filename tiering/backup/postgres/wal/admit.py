@@ -1,4 +1,4 @@
-"""Check that a server may be archived as a source, before its WAL is streamed or a backup is taken."""
+"""Check that a PostgreSQL server is the right one to back up, before its WAL is streamed or a backup is taken."""
 
 from __future__ import annotations
 
@@ -20,10 +20,13 @@ _RECENT_BYTES = 2 << 30
 
 
 def admit_server(catalogue: Catalogue, url: SecretStr, source: str, stream: WalStream) -> tuple[ServerPosition, str]:
-    """Identify a server and archive its timeline history file. Return its position and the text of that file.
+    """Check that a PostgreSQL server may be backed up as `source`, and archive its timeline history file.
+
+    Return the server's WAL position and the text of the history file.
 
     Raises:
-        PermanentError: it is a side copy or a new, empty cluster, or another server has archived the same timeline.
+        PermanentError: The server is a restored copy beside production or a new, empty cluster, or another server has
+            archived the same timeline.
     """
     position = stream.identify()
     server = WalServer(url)

@@ -39,10 +39,10 @@ PostgreSQL probes consecutive timeline numbers, and stops at the first number wi
 
 @dataclass
 class LogArchive:
-    """The archived WAL of one system, as listed when this object was created.
+    """Reads the archived WAL of one PostgreSQL cluster. The archive is listed when this object is created.
 
-    `timeline` selects the timeline to follow; 0 means the newest. With `begins`, the start of a segment, only that
-    timeline's own WAL in that segment is listed, and its first range after it.
+    `timeline` selects the timeline to follow, and 0 means the newest. If `begins` is the start LSN of a segment, only
+    that segment and the next piece of WAL on the same timeline are listed.
     """
 
     catalogue: Catalogue
@@ -62,7 +62,7 @@ class LogArchive:
 
     @cached_property
     def path(self) -> tuple[WalRange, ...]:
-        """The timeline and its ancestors. Raises NotFound if its history is unknown."""
+        """The LSN ranges of the followed timeline and its ancestors. Raises NotFound if its history file is missing."""
         return wal.choose_path(self.ranges, self.histories, self.timeline)
 
     def covered_until(self, begins: int) -> int:
@@ -109,13 +109,14 @@ class LogArchive:
         return wal.covered_until(self.spans, [wal_range], begins) >= begins + self.segment_bytes
 
     def read_segment(self, begins: int) -> dict[int, bytes]:
-        """Assemble the WAL segment at `begins`, and return its bytes for each timeline, without trailing zeros.
+        """Assemble the WAL segment that starts at the LSN `begins`, and return its bytes for each timeline.
 
-        If a timeline ended in the segment, recovery reads the newest version and the WAL summarizer reads the older
-        ones. Without those the summarizer would wait forever, and the recovered server would never recycle WAL.
+        Trailing zeros are left out. If a timeline ended inside the segment, there are several versions. Recovery reads
+        the newest version, and PostgreSQL's WAL summarizer reads the older versions. Without those, the summarizer
+        would wait forever, and the recovered server would never recycle WAL.
 
         Raises:
-            NotFound: no part of the segment is archived.
+            NotFound: No part of the segment is archived.
         """
         by_timeline = dict[int, bytes]()
         earlier = list[tuple[int, bytes]]()
@@ -135,7 +136,7 @@ class LogArchive:
         return by_timeline
 
     def has_timeline_switch(self, begins: int) -> bool:
-        """Return whether a timeline ended inside a segment."""
+        """Return whether the server switched to a new timeline inside the WAL segment that starts at `begins`."""
         return any(begins < wal_range.ends < begins + self.segment_bytes for wal_range in self.path)
 
     def along_timeline(self, timeline: int) -> LogArchive:
@@ -246,7 +247,10 @@ def store_history(catalogue: Catalogue, source: str, incarnation: str, timeline:
 
 
 def read_histories(catalogue: Catalogue, source: str, incarnation: str) -> dict[int, str]:
-    """Read the history files of a system, by timeline. A missing one is taken from that of a descendant."""
+    """Download a PostgreSQL cluster's timeline history files, and return their texts by timeline number.
+
+    A missing file is rebuilt from the file of a later timeline that descends from it.
+    """
     prefix = _history_prefix(source, incarnation)
     texts = dict[int, str]()
     for stat in catalogue.vault.list_objects(prefix):

@@ -14,17 +14,21 @@ from tiering.backup.stores.postgres.wal_stream import WalStream
 from tiering.errors import StoreUnavailable, TransientError
 
 SHUTDOWN_SECONDS = 8.0
-"""How long a server that shuts down may wait for its last WAL to be stored. The slot keeps the rest."""
+"""How long the archiver may delay PostgreSQL's shutdown in order to upload the last WAL.
+
+The replication slot keeps any WAL that is not uploaded by then.
+"""
 
 _REPORT_SECONDS = 1.0
 _ADVANCE_SECONDS = 2.0
 
 
 class ServerFeedback:
-    """Reports the stored LSN of one stream, and keeps its slot at or before that LSN.
+    """Tells PostgreSQL how much WAL has been uploaded, and keeps the replication slot from passing that LSN.
 
-    A second, idle replication connection reads `synchronous_standby_names`. It also reveals a shutdown, in which
-    PostgreSQL ends idle WAL senders at once, but waits for the others until their receivers have confirmed everything.
+    A second, idle replication connection reads `synchronous_standby_names`. That connection also reveals a shutdown,
+    because PostgreSQL ends idle WAL senders at once, but waits until the other senders' receivers have confirmed
+    everything.
     """
 
     def __init__(self, stream: WalStream, slot: str, segment_bytes: int) -> None:
@@ -40,11 +44,14 @@ class ServerFeedback:
         self.is_synchronous = False
 
     def report(self, stored_lsn: int) -> None:
-        """Report a new LSN at once, and an unchanged one every second, or wal_sender_timeout would end the stream.
+        """Tell PostgreSQL that the WAL up to `stored_lsn` has been uploaded.
+
+        A new LSN is sent at once. An unchanged LSN is repeated every second, so that wal_sender_timeout does not end
+        the stream.
 
         Raises:
-            StoreUnavailable: the stream was closed, because the server waits for it to shut down, or has ended the
-                second connection.
+            StoreUnavailable: The stream was closed, because it delayed the server's shutdown, or because the second
+                connection, which reads the server's settings, was lost.
         """
         now = time.monotonic()
         if stored_lsn == self._reported_lsn and now - self._reported_at < _REPORT_SECONDS:
@@ -78,7 +85,7 @@ class ServerFeedback:
             self._advance_slot(stored_lsn)
 
     def close(self) -> None:
-        """Close the second connection."""
+        """Close the extra replication connection that is used to read the server's settings."""
         self._watcher.close()
 
     def _read_standby_names(self) -> str | None:

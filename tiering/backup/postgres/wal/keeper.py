@@ -1,9 +1,11 @@
-"""Keep the WAL of a running base backup, and archive it when the backup ends.
+"""Make sure that the WAL written during a base backup is not lost before it reaches the WAL archive.
 
-A temporary slot retains the WAL from before the backup's start, and follows what is safely stored, so that hours of WAL
-do not pile up on the server. Usually the archiver stores it. WAL that no archiver takes is staged among the backup's
-own objects, and enters the archive only at the end: if the backup failed, that WAL would follow a gap, and `latest`
-could no longer be restored.
+A temporary replication slot retains the WAL from before the backup's start. The slot advances as WAL is uploaded, so
+that hours of WAL do not pile up on the server.
+
+Usually the WAL archiver uploads the WAL. If it does not, the WAL is first stored among the backup's own objects, and is
+added to the archive only when the backup ends. Otherwise a failed backup would leave WAL after a gap in the archive,
+and `latest` could no longer be restored.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from tiering.stores.activity import ignore_this_thread
 log = logging.getLogger(__name__)
 
 ARCHIVER_SECONDS = 5.0
-"""How long the archive may stand still before the backup copies WAL itself."""
+"""How long a running backup waits for the WAL archiver to make progress before it uploads the WAL itself."""
 
 PIECE_BYTES_MAX = 16 << 20
 _TICK_SECONDS = 1.0
@@ -77,7 +79,7 @@ class WalKeeper:
         return self._thread.ident is not None
 
     def start(self, begins: int) -> None:
-        """Follow the server's WAL from the backup's start LSN, in a thread."""
+        """Start a thread that makes sure that the server's WAL is uploaded, from the backup's start LSN on."""
         # Recovery reads a segment from its first page, so the WAL before the start LSN is needed too.
         self._kept_until = begins - begins % self._segment_bytes
         self._archived_at = time.monotonic()
@@ -130,7 +132,10 @@ class WalKeeper:
             self._thread.join()
 
     def _await_archiver(self, wal_range: WalRange) -> int:
-        """Wait while the archive grows towards the backup's end, and return how far it has come."""
+        """Wait for the WAL archiver to upload the backup's WAL, and return the LSN that it has reached.
+
+        The wait ends early if the archiver makes no progress.
+        """
         position = wal_range.begins - wal_range.begins % self._segment_bytes
         idle_seconds = 0.0
         while True:
@@ -161,7 +166,7 @@ class WalKeeper:
                 self._archived_at = time.monotonic()  # the archiver needs time to recover too
 
     def _keep_new_wal(self, catalogue: Catalogue) -> None:
-        """Release each complete piece of WAL on the server once it is archived or staged."""
+        """Let the server discard the WAL that has been uploaded, and upload it here if the archiver has stalled."""
         while not self._stop.is_set():
             begins = self._kept_until - self._kept_until % self._piece_bytes
             ends = begins + self._piece_bytes
@@ -193,9 +198,9 @@ class WalKeeper:
         return max(position, stored_until(catalogue, *archive_key, position - position % self._segment_bytes))
 
     def _read_piece(self, catalogue: Catalogue, begins: int, needed_until: int) -> bytes:
-        """Read one piece from the server, up to at least `needed_until` or the piece's end.
+        """Read one block of WAL (at most 16 MB) from the server, from `begins` up to at least `needed_until`.
 
-        Return b"" if the server has removed the piece but the archive has it.
+        Return b"" if the server has removed that WAL but the archive already has it.
         """
         ends = min(needed_until, begins + self._piece_bytes)
         try:

@@ -15,9 +15,10 @@ from tiering.stores.postgres.urls import member_urls
 
 
 def advance_standby_slots(url: SecretStr, slot_name: str, system_id: str, stored_lsn: int) -> list[str]:
-    """Release the archived WAL on each standby, and return a message for each host where that failed.
+    """Advance the archiver's replication slot on each standby, so that already archived WAL can be removed.
 
-    The slot stays, because it keeps the WAL that the archiver needs if that standby is promoted.
+    Return a message for each host where that failed. The slot is not dropped, because it keeps the WAL that the
+    archiver needs if that standby is promoted.
     """
     return _change_unused_slots(url, slot_name, system_id, lambda server: server.advance_slot(slot_name, stored_lsn))
 

@@ -26,9 +26,9 @@ def merge_small_ranges(
     catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int, recent: RecentRanges | None = None,
     since: tuple[int, str] | None = None,
 ) -> int:  # fmt: skip
-    """Merge the segments that are due, and return how many objects were replaced.
+    """Merge the small archived objects of each finished or fragmented WAL segment; return how many were replaced.
 
-    `since` is a timeline and the LSN at which a segment starts. Without it, the whole archive is listed.
+    `since` is the (timeline, LSN) of the first segment to consider. Without it, the whole archive is listed.
     """
     recent = recent or RecentRanges()
     listing = catalogue.iter_logs(STORE, source, incarnation, since)

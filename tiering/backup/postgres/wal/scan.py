@@ -36,7 +36,7 @@ _FILE_TIMELINE = 1
 
 @dataclass(frozen=True, slots=True)
 class CommitRecord:
-    """A commit record next to a recovery's stop point."""
+    """A transaction's commit record in the WAL, used to show the operator where a recovery stops."""
 
     lsn: int
     xid: int
@@ -84,13 +84,13 @@ class WalScan:
     def find_boundary(
         self, target: RecoveryTarget, begins: int, consistent: int, complete_at: datetime
     ) -> RecoveryBoundary | None:
-        """Find the stop point for a restore from one base backup; return None if that backup cannot reach the target.
+        """Find the WAL record at which replay must stop to reach `target`, starting from one base backup.
 
-        `begins` is the backup's start LSN and `consistent` its end LSN, before which recovery cannot stop. A backup
-        shows that the archive has every commit up to `complete_at`.
+        Return None if the target lies before the end of that backup. `begins` and `consistent` are the backup's start
+        and end LSNs. `complete_at` is a time up to which the archive is known to contain every commit.
 
         Raises:
-            NotFound: the target is after the end of the archive.
+            NotFound: The target is after the end of the archived WAL.
         """
         ends = self.archive.covered_until(begins)
         if target.kind is TargetKind.LATEST:
@@ -118,7 +118,7 @@ class WalScan:
         return next((_commit_of(record) for record in self._transactions(begins, ends) if record.is_commit), None)
 
     def measure_segments(self, begins: int, ends: int) -> int:
-        """Fetch the segments of `[begins, ends)`, and return the disk space that they take.
+        """Download the WAL segments for the LSN range `[begins, ends)`, and return the disk space that they take.
 
         The disk may be shared, so fetching stops well before it is full. The remaining segments then count in full.
         """
@@ -133,7 +133,7 @@ class WalScan:
         return used_bytes + len(starts) * segment_bytes
 
     def write_segments(self, directory: Path, begins: int, ends: int, timeline: int) -> None:
-        """Write the segments of `[begins, ends)` as a recovery to `timeline` expects them.
+        """Write the WAL segment files for the LSN range `[begins, ends)` to `directory`, for a recovery to `timeline`.
 
         Raises:
             NotFound, CorruptCopy, StoreUnavailable: a segment cannot be read. None is skipped silently.
@@ -206,7 +206,7 @@ class WalScan:
         return self._boundary_after(match.lsn if target.inclusive else match.previous, begins, ends)
 
     def _boundary_after(self, stop: int, begins: int, ends: int) -> RecoveryBoundary:
-        """Build the boundary that follows the record at `stop`."""
+        """Describe where replay ends if it stops after the WAL record at `stop`, with the commits on either side."""
         segment_bytes = self.archive.segment_bytes
         search_end = min(ends, stop + 2 * segment_bytes)
         following = next((record for record in self._records(stop, search_end) if record.lsn > stop), None)

@@ -21,7 +21,10 @@ DROP = f"SELECT pg_drop_replication_slot('{SLOT}')"
 RELEASE_SECONDS = 3.0
 """How long the server may take to notice that this installation's receiver has disconnected."""
 _RECONNECT_SECONDS = 1.0
-"""How long a running archiver may leave its slot unused in order to advance it."""
+"""How long to watch an unused replication slot before concluding that no archiver is running.
+
+A running archiver briefly disconnects from its slot in order to advance it.
+"""
 
 
 def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Patroni | None = None) -> Iterator[str]:

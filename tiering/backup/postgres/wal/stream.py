@@ -57,7 +57,7 @@ _RETRY_SECONDS = 0.5
 
 @dataclass
 class ReceiverProgress:
-    """The progress of a receiver, with LSNs as integers."""
+    """The WAL archiver's progress: how far the server has written, and how much was received and uploaded."""
 
     timeline: int = 0
     received: int = 0
@@ -85,10 +85,12 @@ class ReceiverProgress:
 class WalReceiver:
     """Streams a PostgreSQL server's WAL to the backup repository over a replication connection.
 
-    The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing.
-    `application_name` identifies the receiver in synchronous_standby_names, and `report` receives gaps and
-    reconnections. Without heartbeats, an empty commit every `MARK_SECONDS` advances the latest recoverable time.
-    `require_owner` is called whenever another cluster answers, before anything of it is stored.
+    The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing. If
+    Tiering writes no heartbeat rows, an empty commit every `MARK_SECONDS` advances the latest recoverable time.
+
+    `application_name` identifies the receiver in synchronous_standby_names. `report` is told about gaps and
+    reconnections. `require_owner` is called whenever the URL leads to a different cluster, and must raise if that
+    cluster may not write to the repository.
     """
 
     catalogue: Catalogue

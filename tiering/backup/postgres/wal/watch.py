@@ -48,13 +48,13 @@ _POLL_SECONDS_MAX = 2.0
 
 @dataclass(frozen=True, slots=True)
 class LogCheck:
-    """The result of one check of a source.
+    """The result of checking one PostgreSQL server's WAL archive for gaps and lag.
 
     Attributes:
-        report: the gaps in the archive.
-        behind_bytes: WAL that the server had at the start of the check and that was not archived in time.
-        archived_end: the LSN that the archive has reached on the server's timeline.
-        problems: one message for each problem.
+        report: The gaps in the archive.
+        behind_bytes: How much of the WAL that the server had at the start of the check was not archived in time.
+        archived_end: The LSN that the archive has reached on the server's timeline.
+        problems: One message for each problem.
     """
 
     report: LogReport
@@ -72,12 +72,13 @@ def check_wal_archive(
     patience_seconds: float = PATIENCE_SECONDS,
     stop: threading.Event | None = None,
 ) -> LogCheck:
-    """Check for gaps, and wait up to `patience_seconds`, or until `stop` is set, for current WAL to be archived.
+    """Check a PostgreSQL server's WAL archive for gaps, and check that it keeps up with the server.
 
-    Keep the catalogue for the next check, which then lists only the end of the archive and its gaps.
+    The check waits for the server's current WAL to be archived, for up to `patience_seconds` or until `stop` is set. If
+    the same `catalogue` is passed again, the next check lists only the end of the archive and its gaps.
 
     Raises:
-        StoreUnavailable: the server or the bucket is unreachable.
+        StoreUnavailable: The server or the backup bucket is unreachable.
     """
     with closing(WalStream(url, "tiering check")) as stream:
         position = stream.identify()
@@ -119,10 +120,10 @@ def check_wal_archive(
 
 @dataclass
 class ArchiveWatch:
-    """Checks the archive periodically, merges small objects, and calls `take_full` when a full backup is needed.
+    """Periodically checks the WAL archive, merges its small objects, and calls `take_full` if a backup is needed.
 
-    `report` receives each problem once, and when all have resolved. The interval and the timeout of a check add up
-    to less than the minute within which an alert must fire.
+    `report` is called once for each new problem, and once when all problems are resolved. Checks are frequent enough to
+    raise an alert within a minute.
     """
 
     catalogue: Catalogue
@@ -138,7 +139,7 @@ class ArchiveWatch:
     _relist_at: float = field(default=-math.inf, init=False)
 
     def run(self, stop: threading.Event) -> None:
-        """Check until `stop` is set. A failed check is reported and retried."""
+        """Check the WAL archive repeatedly until `stop` is set. A check that fails is reported and retried."""
         while not stop.is_set():
             try:
                 self.idle_filter.run(self.url, lambda: self.check(stop).problems)
@@ -147,7 +148,10 @@ class ArchiveWatch:
             stop.wait(EVERY_SECONDS)
 
     def check(self, stop: threading.Event | None = None) -> LogCheck:
-        """Check once, and act on the result unless `stop` was set in the meantime."""
+        """Check the WAL archive once, report new problems, take a full backup if needed, and merge small objects.
+
+        If `stop` is set during the check, the result is returned without any of these actions.
+        """
         result = check_wal_archive(self.catalogue, self.url, self.source, self.patience_seconds, stop)
         if stop is not None and stop.is_set():
             return result
@@ -176,7 +180,7 @@ class ArchiveWatch:
 
 
 def _first_needed(bases: Sequence[Backup], position: ServerPosition) -> tuple[int, str]:
-    """Return the timeline and the LSN from which a check needs the archive."""
+    """Return the earliest (timeline, LSN) from which these base backups need the WAL archive to be complete."""
     starts = [(int(str(base.facts.get("timeline", 1))), lsn_number(base.begins)) for base in bases]
     timeline, lsn = min([*starts, (position.timeline, position.flushed)])
     return timeline, lsn_text(lsn)

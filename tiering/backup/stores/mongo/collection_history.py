@@ -50,11 +50,13 @@ def parse_name_changes(raw: bytes) -> Iterator[NameChange]:
 
 
 class CollectionHistory:
-    """A summary of which collections were created, renamed or dropped in a range of the oplog.
+    """A summary of which MongoDB collections were created, renamed or dropped in a range of the oplog.
 
     Attributes:
-        first_names: by UUID, the namespace before the changes; empty for a collection that they create.
-        transient: the UUIDs of those that they create or drop. Replay needs no dumped document of these.
+        first_names: Maps each collection's UUID to its name at the start of the range, or to "" if it was created
+            later.
+        transient: The UUIDs of the collections that were created or dropped in the range. These need not be dumped,
+            because replaying the oplog gives their final state.
     """
 
     def __init__(self, changes: Iterable[NameChange]) -> None:

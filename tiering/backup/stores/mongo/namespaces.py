@@ -60,10 +60,10 @@ def create_collection(server: MongoServer, namespace: str, options: Mapping[str,
 
 
 def move_collection(server: MongoServer, source: str, target: str, caps: Mapping[str, int]) -> None:
-    """Rename a collection, replacing any existing `target`. The source is kept until the target is complete.
+    """Rename a MongoDB collection, replacing any existing `target`. The source is kept until the target is complete.
 
-    Within a database this is an atomic rename. Across databases the server copies the documents, so `caps`, the limits
-    of a capped collection, are lifted meanwhile. `system.js` cannot be renamed at all.
+    Within a database, this is an atomic rename. Across databases, the server copies the documents, so the size limits
+    of a capped collection (`caps`) are lifted during the copy. `system.js` cannot be renamed, and is copied instead.
     """
     (source_database, source_name), (target_database, target_name) = map(split_namespace, (source, target))
     if FUNCTIONS in (source_name, target_name):

@@ -26,11 +26,11 @@ RawEntry = tuple[OplogPosition, bytes]
 
 
 class OplogCursor:
-    """A tailable cursor on the oplog, from a position on; for one thread.
+    """A tailable cursor that reads MongoDB's oplog from a given position. Not thread-safe.
 
     Attributes:
-        through: every entry up to this position has been returned.
-        has_all: the last request returned no further entry.
+        through: The position up to which every entry has been returned.
+        has_all: Whether the cursor has caught up, meaning that the last request returned no entry.
     """
 
     def __init__(self, server: MongoServer, since: OplogPosition) -> None:

@@ -48,21 +48,22 @@ _CHUNK_ENTRIES = 1000
 _CHUNK_BYTES = 16 << 20
 _CACHE_BYTES = 64 << 20
 _VIEWS = "system.views"
-"""MongoDB logs views as documents of this collection, which it creates itself and which clients cannot write."""
+"""The collection in which MongoDB stores view definitions. It appears in the oplog, but clients cannot write it."""
 _BUCKETS = "system.buckets."
-"""A time series collection is a view of a collection with this prefix."""
+"""The name prefix of the internal collections in which MongoDB stores the data of time series collections."""
 _HASH_MODULUS = 2**64
 
 
 @dataclass(frozen=True, slots=True)
 class ReplayRules:
-    """The properties of a backup that determine how its oplog is replayed.
+    """The properties of a MongoDB backup that determine how its oplog is replayed.
 
     Attributes:
-        has_admin: the backup has the collections of `admin`, so their entries apply.
-        lifts_caps: its oplog has every eviction, so capped collections get their limits only at the end. Otherwise
-            the restored server evicts, and they cannot be checked.
-        time_series: the time series collections that it left out.
+        has_admin: Whether the backup includes the `admin` database, so that oplog entries for it are replayed too.
+        lifts_caps: Whether capped collections get their size limits only after the replay. This needs an oplog that
+            records every eviction. Otherwise the restored server evicts documents itself, and these collections cannot
+            be verified.
+        time_series: The time series collections, which the backup does not include.
     """
 
     has_admin: bool = True
@@ -72,14 +73,14 @@ class ReplayRules:
 
 @dataclass(slots=True)
 class CollectionContent:
-    """The definition and the expected contents of a collection.
+    """The definition of a MongoDB collection that is being restored, and its expected count and checksum.
 
     Attributes:
         kind: "collection" or "view".
-        options: the options of `create`.
-        indexes: by name, without the `_id` index.
-        total: the sum of the documents' hashes, as in their fingerprint.
-        stored_as: the namespace that has its documents; empty for a view.
+        options: The options for the `create` command.
+        indexes: The index definitions by name, without the `_id` index.
+        total: The sum of the documents' hashes, which serves as a checksum.
+        stored_as: The temporary collection that holds the documents during the restore. Empty for a view.
     """
 
     kind: str = "collection"
@@ -91,12 +92,12 @@ class CollectionContent:
 
     @classmethod
     def from_shape(cls, shape: CollectionShape) -> CollectionContent:
-        """Return the content of an empty collection with this definition."""
+        """Create the expected state for a collection that has this definition and no documents yet."""
         return cls(shape.kind, dict(shape.options), {str(index["name"]): index for index in shape.indexes})
 
     @property
     def is_capped(self) -> bool:
-        """Whether the server deletes the oldest documents itself."""
+        """Whether this is a capped collection, from which MongoDB itself deletes the oldest documents."""
         return bool(self.options.get("capped"))
 
 
@@ -192,7 +193,7 @@ class OplogReplay:
             self._write_batch(namespace, entries)
 
     def finish(self) -> None:
-        """Build the indexes and set the options, as they were at the last entry."""
+        """Finish the oplog replay: write the buffered changes, build the indexes and set the collection options."""
         self.flush()
         for content in self.contents.values():
             if content.kind == "collection":
@@ -200,7 +201,10 @@ class OplogReplay:
                 dump.set_late_options(self._server, content.stored_as, content.options)
 
     def limit_capped(self) -> None:
-        """Restore the limits of capped collections once replay has ended. Documents that grew may exceed the limits."""
+        """Give capped collections their size limits back after the oplog replay.
+
+        Documents that grew during the replay may exceed the limits.
+        """
         self.flush()
         for content in self.contents.values():
             if content.is_capped and self._rules.lifts_caps:
@@ -382,7 +386,7 @@ class OplogReplay:
                 content.options[key] = value
 
     def _ensure_collection(self, namespace: str) -> CollectionContent:
-        """Return a collection's content, creating the collection implicitly as an insert or an index would."""
+        """Return the tracked state of a collection that is being restored, first creating the collection if needed."""
         if namespace not in self.contents or self.contents[namespace].kind == "view":  # a dump may be newer
             self.create_collection(CollectionShape(*split_namespace(namespace)))
         return self.contents[namespace]
@@ -467,7 +471,10 @@ class OplogReplay:
                         dump.write_changes(self._server, content.stored_as, {}, [entry.document_id])
 
     def _current_documents(self, namespace: str, entries: list[OplogEntry]) -> dict[Element, bytes | None]:
-        """Return the current documents for a batch. Inserted ids are looked up only while a dump may contain them."""
+        """Return the current version of each document that these oplog entries change, or None where there is none.
+
+        An `_id` that is being inserted is looked up on the server only if the dump may already contain it.
+        """
         documents: dict[Element, bytes | None] = {}
         uncached_ids = []
         for entry in entries:

@@ -13,7 +13,7 @@ COLLECTION_COMMANDS = (
     "create", "drop", "collMod", "createIndexes", "startIndexBuild", "commitIndexBuild", "abortIndexBuild",
     "dropIndexes", "deleteIndexes",
 )  # fmt: skip
-"""The commands whose value is the name of a collection."""
+"""The MongoDB commands in the oplog whose first field names a collection, as in `{"drop": "orders"}`."""
 
 _KNOWN_COMMANDS = (*TRANSACTION_COMMANDS, *IGNORED_COMMANDS, *COLLECTION_COMMANDS, "dropDatabase", "renameCollection")
 _KNOWN_KINDS = ("i", "u", "d", "n")
@@ -23,7 +23,7 @@ _KNOWN_KIND_VALUES = tuple(b"\2\0\0\0%s\0" % kind.encode() for kind in _KNOWN_KI
 
 
 def command_name(entry: OplogEntry) -> str:
-    """Return the name of a command entry's command."""
+    """Return the name of the command, such as `create` or `drop`, that an oplog entry records."""
     return next(iter(entry.change), b"").decode()
 
 

@@ -18,11 +18,17 @@ from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, 
 from tiering.stores.mongo.server.inventory import list_collections
 
 COUNTED_MAX = 10_000
-"""The size up to which collections are counted exactly. The stored count stays wrong after an unclean shutdown."""
+"""Collections with up to this many documents are counted exactly, instead of using MongoDB's estimate.
+
+The estimate can stay wrong after an unclean shutdown.
+"""
 
 
 def read_collections(server: MongoServer, *, has_oplog: bool, recounted: Collection[str] = ()) -> SourceReading:
-    """Read every collection's count. The namespaces in `recounted` are counted in full, whatever their size."""
+    """Count the documents in every MongoDB collection, to check later that a backup is complete.
+
+    The counts of large collections are estimates, unless the collection is listed in `recounted`.
+    """
     listings = {database: list_collections(server, database) for database in server.databases()}
     with suppress(AccessDenied):
         listings[ADMIN_DATABASE] = list_collections(server, ADMIN_DATABASE)

@@ -43,14 +43,15 @@ log = logging.getLogger(__name__)
 ABORT_COMMAND = "`tiering restore --store mongodb --into URL --abort`"
 _JOURNAL = f"{RECOVERY_DATABASE}.restore"
 _HEAD = {"_id": "current"}
-"""The filter for the restore journal's head document, which records the phase and the owning process.
+"""The filter for the document in which a MongoDB restore records its phase and the process that runs it.
 
-The journal also contains a document for each step. A restore that was taken over may leave a step behind.
+The same collection, the restore journal, has one more document for each rename. A restore that another process took
+over may leave such a document behind.
 """
 
 
 class RestorePhase(StrEnum):
-    """How far a restore has come."""
+    """The phase of a MongoDB restore: loading temporary collections, swapping them with the live data, or done."""
 
     STAGING = "staging"
     SWAPPING = "swapping"
@@ -59,11 +60,11 @@ class RestorePhase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class _SwapStep:
-    """One step of a swap, which sets an old collection or view aside, or gives a new one its final name.
+    """One rename during a MongoDB restore, which sets an old collection aside or gives a restored one its name.
 
     Attributes:
-        stored_as: where the collection is while it does not have the name; empty for a view.
-        options: the definition of a view, or the limits of a capped collection.
+        stored_as: The collection's temporary name. Empty for a view.
+        options: The definition of a view, or the size limits of a capped collection.
     """
 
     namespace: str
@@ -93,11 +94,11 @@ def end_interrupted_restore(server: MongoServer, now: datetime) -> RestorePhase 
 
 @dataclass
 class StagedRestore:
-    """Manages one MongoDB restore's staging collections, their swap with the live data, and its rollback.
+    """Manages one MongoDB restore's temporary collections, their swap with the live data, and its rollback.
 
     Attributes:
-        token: a part of the names of its staging collections. Cleanup drops only those with the journal's token.
-        owner: identifies the process that may continue the restore.
+        token: A random ID in the names of this restore's temporary collections, so that cleanup drops no others.
+        owner: The ID of the process that may continue the restore.
     """
 
     server: MongoServer
@@ -107,7 +108,7 @@ class StagedRestore:
     _numbers: Iterator[int] = field(default_factory=itertools.count, init=False)
 
     def begin(self) -> None:
-        """Start the journal; raise CommitConflict if another restore has started one."""
+        """Record on the MongoDB server that a restore has begun; raise CommitConflict if another one is unfinished."""
         head = {"token": self.token, "owner": self.owner, "phase": RestorePhase.STAGING.value}
         with map_errors("begin the restore of", self.server.name):
             self.server.collection(_JOURNAL).update_one(_HEAD, {"$setOnInsert": head}, upsert=True)
@@ -134,7 +135,7 @@ class StagedRestore:
         return stored_as
 
     def swap(self, old_shapes: Sequence[CollectionShape], contents: Mapping[str, CollectionContent]) -> None:
-        """Set the old collections and views aside, and give the new ones their names."""
+        """Rename the live collections to temporary names, and give restored collections and views their names."""
         self._update_head(phase=RestorePhase.SWAPPING.value)
         for number, step in enumerate(self._plan_swap(old_shapes, contents)):
             record = {"_id": {"token": self.token, "number": number}, **asdict(step)}
@@ -150,7 +151,7 @@ class StagedRestore:
                 dump.drop(self.server, step.namespace)
 
     def commit(self, incarnation: OplogHistoryId, note: str) -> None:
-        """Make the swap final."""
+        """Record that the restored collections have replaced the old ones, so that the restore is no longer undone."""
         self._update_head(phase=RestorePhase.COMMITTED.value, incarnation=asdict(incarnation), note=note)
 
     def end(self) -> RestorePhase:
@@ -228,7 +229,7 @@ class StagedRestore:
             namespaces.create_collection(self.server, step.namespace, step.options)
 
     def _undo_step(self, step: _SwapStep) -> None:
-        """Undo a step, which may have been taken or undone in part, or not at all."""
+        """Reverse one rename of a MongoDB restore. This works even if the rename or its reversal was interrupted."""
         if not step.is_old:
             namespaces.drop_if_exists(self.server, step.namespace)
         elif not namespaces.collection_exists(self.server, step.namespace):
@@ -258,7 +259,10 @@ class StagedRestore:
         return f"{database}.{STAGING_PREFIX}{self.token}.{role}.{next(self._numbers)}"
 
     def _update_head(self, **changes: object) -> dict[str, Any]:
-        """Change and return the journal's head; raise CommitConflict unless this process owns it."""
+        """Update the document that records this restore's state on the server, and return the new document.
+
+        Raise CommitConflict if another process has taken the restore over.
+        """
         owner = {"owner": self.owner}
         with map_errors("record the restore of", self.server.name):
             head = self.server.collection(_JOURNAL).find_one_and_update(

@@ -110,7 +110,10 @@ class BaseBackup(io.RawIOBase):
         return int(offset)
 
     def _finish(self) -> None:
-        """Wait for the server to finish. It identifies damaged pages only in warnings."""
+        """Wait for the server to finish the base backup.
+
+        If the backup failed because of damaged pages, name them in the error. PostgreSQL names them only in warnings.
+        """
         try:
             self._copy.finish()
         except PermanentError as exc:
@@ -174,9 +177,10 @@ def _upload_manifest(copy: CopyStream, manifest: bytes) -> None:
 
 @compiled
 def receive_payloads(source, state, target):
-    """Fill `target` with the payloads of data messages, and stop after consuming a message of another type.
+    """Copy the bytes of incoming BASE_BACKUP data messages into `target`, and return how many were copied.
 
-    `state` records that type, or _DATA if more data follows.
+    Copying stops when `target` is full, or after a message of another type. `state` records that type, or `_DATA` if
+    more data follows.
     """
     offset = 0
     while True:

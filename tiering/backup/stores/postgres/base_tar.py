@@ -228,7 +228,10 @@ def _read_exactly(stream: IO[bytes], size: int, subject: str) -> bytes:
 
 
 def _safe_path(directory: Path, name: str) -> str:
-    """Reject path traversal: the vault is authenticated, but the file names come from the server."""
+    """Return the path at which to extract a file of a backup; raise CorruptCopy if it is outside `directory`.
+
+    The check is needed although backups are tamper-proof, because the file names originally came from the server.
+    """
     if name.startswith("/") or ".." in name.split("/"):
         raise CorruptCopy(
             "unpack",

@@ -55,7 +55,10 @@ def find_collation_changes(url: SecretStr, subject: str) -> list[CollationChange
 
 
 def read_collation_changes(connection: Connection) -> list[CollationChange]:
-    """Like `find_collation_changes`, on a connection. PostgreSQL 14 records no version of the default collation."""
+    """List the collations of the connected database whose version has changed since it was recorded.
+
+    On PostgreSQL 14, the default collation cannot be checked, because its version is not recorded.
+    """
     database = fetch_value(connection, "SELECT quote_ident(current_database())")
     changes = []
     if connection.server_version >= _DEFAULT_VERSION_SINCE:

@@ -24,7 +24,10 @@ _NEW_DATABASE = (
     "docs/runbooks/managed-postgresql.md."
 )
 _SERVICE_STATE = re.compile(r".*\.(schema_)?migrations|realtime\..*")
-"""A provider's tables that describe its own installation: applied migrations, and Supabase's open channels."""
+"""Matches the tables in which a hosting provider keeps its own state, which a restore must not overwrite.
+
+These hold the provider's applied migrations, and Supabase's open channels.
+"""
 
 # Whoever has a superuser has no provider: the schemas of other roles are then those of applications.
 _PROVIDER_SCHEMAS = """
@@ -49,15 +52,16 @@ _UNWRITABLE_CONFIGURATION = f"""
 
 @dataclass(slots=True)
 class ProviderSchemas:
-    """The schemas that a hosting provider has created in a restore's destination, and how to treat their tables.
+    """The schemas that a hosting provider has created in a restore's target database, and how to treat their tables.
 
     A schema counts as the provider's if neither Tiering's role nor the database's owner owns it.
 
     Attributes:
-        closed_names: those in which our role cannot create objects.
-        filled_tables: the quoted names of their empty tables that get the dump's rows.
-        has_triggers: whether one of those has a trigger or a foreign key.
-        kept_tables: the dump's tables in them that are not restored, by quoted name, as `schema name`.
+        closed_names: The provider's schemas in which Tiering's role cannot create objects.
+        filled_tables: The quoted names of the provider's empty tables that receive rows from the dump.
+        has_triggers: Whether one of the filled tables has a trigger or a foreign key.
+        kept_tables: The provider's tables that are in the dump but are not restored. Maps the quoted name to `schema
+            name`.
     """
 
     names: list[str] = field(default_factory=list)

@@ -151,16 +151,15 @@ class DumpArchive:
         is_strict: bool,
         preamble: str = "",
     ) -> list[FailedStatement]:
-        """Restore the numbered archive entries into a database, and return the statements that failed.
+        """Restore the given entries of a pg_dump archive into a database, and return the statements that failed.
 
-        With `is_strict`, stop at the first failure.
-
-        `options` are pg_restore's. `observer` is another connection to the server, which reports to the watchdog.
-        `preamble` is a statement to run first.
+        With `is_strict`, stop at the first failure. `options` are passed to pg_restore, and `preamble` is an SQL
+        statement to run first. `observer` is a second connection to the server, which is used to check that the restore
+        is still making progress.
 
         Raises:
-            CorruptCopy: the archive is damaged.
-            StoreUnavailable: the connection failed.
+            CorruptCopy: The archive is damaged.
+            StoreUnavailable: The connection failed.
         """
         if not numbers:
             return []
@@ -259,7 +258,7 @@ def _start(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[_
 
 
 def _login_options(url: SecretStr, application_name: str, options: str = "") -> tuple[list[str], dict[str, str]]:
-    """Return the options and the environment with which a program connects as Tiering's own sessions do."""
+    """Return the arguments and environment variables with which pg_dump or psql connects to the database at `url`."""
     parameters = {"connect_timeout": 10, **KEEPALIVES, **parse_url(url, "PostgreSQL")}
     parameters["application_name"] = application_name
     if options:

@@ -1,4 +1,4 @@
-"""Restore a dump into a new database, and compare every table with the snapshot. Nothing is ever overwritten.
+"""Restore a pg_dump backup into an empty database, and check each table's checksum. Nothing is overwritten.
 
 Source for TimescaleDB: the functions in sql/restoring.sql of https://github.com/timescale/timescaledb
 """
@@ -184,7 +184,7 @@ def _describe_provider(provider: ProviderSchemas, dumped: DumpedDatabase) -> lis
 def _subtract_existing(
     dumped: DumpedDatabase, provider: ProviderSchemas, url: SecretStr, tools: PgTools
 ) -> tuple[DumpedDatabase, frozenset[str]]:
-    """Exclude the destination's preinstalled tables and objects from a dump's description.
+    """Remove from a dump's description the tables and objects that the hosting provider has already created.
 
     Return the reduced description, and the `ArchiveEntry.identity` of each object that already exists.
     """
@@ -260,10 +260,10 @@ def _verify_tables(url: SecretStr, dumped: DumpedDatabase, provider: ProviderSch
 def _restore_error(
     subject: str, failure: FailedStatement, use: DumpUse, *, is_like_original: bool
 ) -> errors.TieringError:
-    """Build the error for a failed statement of a restore.
+    """Build the error for an SQL statement that failed while a pg_dump backup was being restored.
 
-    The backup is blamed only if the destination cannot be the cause, because a FAILED backup is not restored by
-    default.
+    The error blames the backup only if the destination cannot be the cause, because a backup that is marked FAILED is
+    no longer restored by default.
     """
     message = str(failure)
     family, hint = classify_sqlstate(failure.sqlstate)

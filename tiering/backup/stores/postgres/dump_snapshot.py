@@ -28,7 +28,10 @@ from tiering.stores.postgres.time_settings import read_database_times
 LOCK_WAIT_SECONDS = 60
 ATTEMPTS = 10
 PAUSE_SECONDS = 0.5
-"""How much the pause grows with each snapshot attempt, to let running move steps finish."""
+"""How many seconds longer to wait before each new attempt to take a snapshot for pg_dump.
+
+The wait lets Tiering's running data moves finish their current step.
+"""
 OWN_SCHEMAS = ("hot", "warm", "tiering", "tiering_stage", "tier_trash")
 
 _IS_USER_RELATION = """n.nspname !~ '^pg_' AND n.nspname <> 'information_schema' AND NOT EXISTS (
@@ -110,13 +113,13 @@ class UserRelation:
 
 @contextmanager
 def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
-    """Lock the tables of each database against DDL, and yield a transaction with a snapshot of each.
+    """Lock the tables of each database against DDL, and yield a connection with an open snapshot for each.
 
-    With two databases, the ledger's must be the last. No move advances between the two snapshots, so together they
-    show a state that a crash could have left.
+    With two databases, the one that holds Tiering's metadata must come last. No data move advances between the two
+    snapshots, so together they show a state that a crash could have left.
 
     Raises:
-        CommitConflict: tables or moves kept changing, or a table stayed locked.
+        CommitConflict: Tables kept changing, data kept being moved, or a table stayed locked.
     """
     ledger = databases[-1]
     with ExitStack() as gate:
@@ -155,7 +158,7 @@ def find_omitted(connection: Connection, tiered_tables: Collection[str]) -> dict
     """Return the OID and name of each relation that the connection's role cannot dump.
 
     Raises:
-        AccessDenied: a tiered table, one of Tiering's own or TimescaleDB's catalog is among them.
+        AccessDenied: These include a table that Tiering manages, one of Tiering's own tables, or TimescaleDB's catalog.
     """
     unreadable = {relation.oid: relation.name for relation in list_relations(connection) if not relation.is_readable}
     rows = fetch(connection, _WITH_DEPENDENTS, (list(unreadable), list(OWN_SCHEMAS), list(tiered_tables)))
@@ -172,9 +175,9 @@ def find_omitted(connection: Connection, tiered_tables: Collection[str]) -> dict
 
 
 def describe_database(connection: Connection, tiered_tables: Collection[str]) -> DumpedDatabase:
-    """Describe a database as of the connection's snapshot, with the table hashes still empty.
+    """Describe a database's tables, extensions, roles and settings as of the connection's snapshot, for a dump.
 
-    Raises the errors of `find_omitted`.
+    The tables' checksums are left empty. Raise AccessDenied if the role cannot read a table that Tiering needs.
     """
     omitted = find_omitted(connection, tiered_tables)
     relations = [relation for relation in list_relations(connection) if relation.oid not in omitted]

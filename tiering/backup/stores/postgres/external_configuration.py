@@ -36,7 +36,10 @@ _INCLUDE_DEPTH_MAX = 10
 
 
 def read_external_configuration(url: SecretStr) -> ExternalConfiguration:
-    """Read the external files and settings that the role may see. The role needs at least pg_read_all_settings."""
+    """Read the PostgreSQL configuration files and settings that are stored outside the data directory.
+
+    The role needs at least pg_read_all_settings. Files that the role may not read are left out.
+    """
     parameters = parse_url(url, "PostgreSQL") | {"connect_timeout": 10}
     with (
         map_errors("read the configuration of", "PostgreSQL"),

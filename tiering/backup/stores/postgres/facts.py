@@ -19,7 +19,7 @@ _PROVIDERS = {
     "supabase_admin": "Supabase",
     "neon_superuser": "Neon",
 }
-"""Roles that identify a managed service."""
+"""Maps the built-in roles of managed PostgreSQL services to the provider's name, to detect the provider."""
 
 _POSTGRES = """
     SELECT current_setting('server_version_num')::integer, current_setting('server_encoding'), pg_is_in_recovery(),
@@ -56,7 +56,10 @@ _PINNED = ("TimeZone", "DateStyle", "extra_float_digits", "statement_timeout", "
 
 
 def postgres_facts(url: SecretStr, name: str, slot: str = "") -> PostgresFacts:
-    """Inspect a PostgreSQL server. `slot` is the archiver's replication slot."""
+    """Read a PostgreSQL server's version, settings and privileges, which determine how it can be backed up.
+
+    `slot` is the name of the WAL archiver's replication slot.
+    """
     database = Postgres(url, name)
     with closing(database), database.transaction("inspect", name, read_only=True) as connection:
         row = fetch_one(connection, _POSTGRES)

@@ -1,4 +1,4 @@
-"""The queries by which archivers and their checks recognize an idle installation. They need no privilege."""
+"""Queries with which the WAL archiver and its checks tell an idle server from a busy one. No privileges needed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ _EXCHANGE = """
 
 
 def read_idle_writers(connection: Connection) -> IdleWriters:
-    """Find the files to which an idle installation writes."""
+    """Find the table and databases that Tiering itself keeps writing to even when the application is idle.
+
+    These are the heartbeat table and the embedded Prefect server's database.
+    """
     row = fetch_one(connection, _HEARTBEAT_FILE)
     return IdleWriters((row[0], row[1]) if row else None, [oid for (oid,) in fetch(connection, _EMBEDDED_PREFECT)])
 

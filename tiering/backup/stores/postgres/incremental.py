@@ -87,7 +87,11 @@ class SentBlocks:
     def files_missing_blocks(
         self, needed_blocks: Mapping[tuple[int, int], Iterable[int]], file_blocks: int
     ) -> Iterator[str]:
-        """Yield the files that lack a block. `needed_blocks` maps (database, relation) to blocks of a single file."""
+        """Yield the names of the files in an incremental backup that lack a block that they should contain.
+
+        `needed_blocks` maps (database OID, relation file number) to block numbers, which all lie in one file of that
+        relation.
+        """
         for (database, relation), blocks in needed_blocks.items():
             directory = f"base/{database}" if database else "global"
             for block in blocks:
@@ -100,7 +104,10 @@ class SentBlocks:
 
 
 def regrown_blocks(rows: Iterable[tuple[int, int, int, bool]]) -> dict[tuple[int, int], set[int]]:
-    """Merge summaries, oldest first, and return the blocks written after each truncated relation's truncation."""
+    """Find the blocks that were written to each relation after it was truncated, from WAL summaries.
+
+    `rows` are the entries of the summaries, oldest first. The result is keyed by (database OID, relation file number).
+    """
     by_relation: dict[tuple[int, int], set[int]] = {}
     for database, relation, block, is_limit in rows:
         blocks = by_relation.setdefault((database, relation), set())

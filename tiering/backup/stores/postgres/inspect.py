@@ -1,4 +1,4 @@
-"""Check a restored PostgreSQL server: read every relation, check every B-tree, and count the ledger's rows.
+"""Check a restored PostgreSQL server: read every table, verify every B-tree, and count Tiering's own rows.
 
 Indexes are checked with amcheck. Some packaged servers lack it; there, an ordered index scan must return as many rows
 as a sequential scan, in the right order. What needs a library or locale that this machine lacks is no damage: it is
@@ -35,7 +35,7 @@ from tiering.stores.servers.scratch import SESSION_OPTIONS
 
 UNCHECKED_MAX = 20
 PIECE_BLOCKS = 1 << 17
-"""The blocks that one check reads: 1 GB at the default block size."""
+"""How many table blocks one parallel check of a restored server reads: 1 GB at the default block size."""
 
 _CONNECTIONS_MIN = 2
 _CONNECTIONS_MAX = 16
@@ -104,7 +104,7 @@ _LEDGER_TABLES = """
 
 @dataclass
 class InspectionFindings:
-    """What was checked, and the problems found."""
+    """The results of checking a restored PostgreSQL server: how much was read, and which problems were found."""
 
     databases: int = 0
     relations: int = 0
@@ -143,7 +143,7 @@ class InspectionFindings:
         self.unchecked += other.unchecked
 
     def facts(self) -> dict[str, object]:
-        """Return the counts in the form that the catalogue stores."""
+        """Return the numbers of checked databases, tables, rows and indexes as a dict for the backup's test record."""
         return {
             "databases": self.databases, "relations": self.relations, "rows": self.rows, "indexes": self.indexes,
             "amcheck": self.has_amcheck, "tables": dict(self.ours), "unchecked": self.unchecked[:UNCHECKED_MAX],

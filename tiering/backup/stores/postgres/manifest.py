@@ -140,7 +140,7 @@ def compare_files(manifest: BackupManifest, files: Mapping[str, ManifestFile], s
 
 
 def verify_directory(directory: Path, subject: str) -> BackupManifest:
-    """Check every file of an extracted backup against the manifest in its directory. Raises as `compare_files`."""
+    """Check every file of an extracted base backup against its manifest; raise CorruptCopy if any differs."""
     manifest = parse_manifest((directory / MANIFEST_NAME).read_bytes(), subject)
     compare_files(manifest, {file.path: file for file in _hash_files(directory, manifest)}, subject)
     return manifest

@@ -173,7 +173,10 @@ class PgBackRest:
         return [program, f"--stanza={self.stanza}", f"--repo={self.repo}", command, *arguments]
 
     def _build_error(self, command: str, code: int, output: bytes) -> errors.TieringError:
-        """Classify a failure. Only the exit codes for damage may mark a backup FAILED."""
+        """Build the error for a failed pgBackRest command, choosing its type from the exit code and the message.
+
+        Only exit codes that indicate damaged data give CorruptCopy, because that error marks the backup FAILED.
+        """
         _, is_logged, message = output.decode(errors="replace").partition("ERROR: ")
         cause = _summarize(message) if is_logged else f"pgBackRest exited with {code}"
         error_type: type[errors.TieringError] = errors.SettingsError

@@ -168,10 +168,10 @@ class PgTools:
         self.run("pg_combinebackup", *links, *options, subject=str(target))
 
     def of_version(self, server_version: int, subject: str) -> PgTools:
-        """Return the programs of a server's major version. Those of other versions report its WAL as corrupt.
+        """Return a `PgTools` for the server's major version, because other versions report its WAL as corrupt.
 
         Raises:
-            SettingsError: they are not installed.
+            SettingsError: The programs of that version are not installed.
         """
         major = server_version // 10_000
         if (directory := find_programs(major, self.bin)) is not None:

@@ -123,7 +123,7 @@ def measure_tables(connection: Connection, database: str) -> dict[str, int]:
 
 
 def measure_dumped_tables(connection: Connection, database: str) -> dict[str, int]:
-    """Return the size of each table of a restored dump, under the name that `read_snapshots` gives it."""
+    """Return the size of each table in a database restored from pg_dump, keyed by its unquoted, qualified name."""
     return {_without_quotes(name): size_bytes for name, size_bytes in measure_tables(connection, database).items()}
 
 
@@ -136,7 +136,11 @@ def _without_quotes(name: str) -> str:
 
 
 def _without_read_copies(connection: Connection, low: int, high: int) -> tuple[int, int]:
-    """Subtract the rows of temporary read copies from the low estimate, so that dropping them is not a data loss."""
+    """Subtract from a low row estimate the rows that Tiering has temporarily copied back for reading.
+
+    Otherwise dropping these copies would look like a data loss. Return the new low estimate and the unchanged high
+    estimate.
+    """
     return max(0, low - sum_read_copy_rows(connection)), high
 
 

@@ -44,11 +44,11 @@ _ALIGNMENT = 8
 
 @dataclass(frozen=True, slots=True)
 class TablespaceRecord:
-    """A CREATE TABLESPACE record.
+    """A CREATE TABLESPACE record in the WAL.
 
     Attributes:
-        data: the record without the page headers that may interrupt it.
-        offsets: where each of its bytes is, counted from the start of the segment in which it begins.
+        data: The record's bytes, without the page headers that may interrupt it.
+        offsets: The position of each of these bytes, counted from the start of the segment in which the record begins.
     """
 
     data: bytes
@@ -124,7 +124,7 @@ def redirect_tablespaces(directory: Path, segment_bytes: int) -> list[str]:
 
 
 def is_used_by_other_server(record: TablespaceRecord, data_directory: Path) -> bool:
-    """Return whether a record's location holds a tablespace on this machine that the data directory does not own."""
+    """Return whether the directory in a CREATE TABLESPACE record is in use by another server on this machine."""
     location = Path(record.location)
     is_own = (data_directory / "pg_tblspc" / str(record.oid)).resolve() == location.resolve()
     return not is_own and any(location.glob("PG_*"))

@@ -22,7 +22,10 @@ _NO_SLOT = "the backup has no replication slot, and fails if a checkpoint remove
 
 
 class TemporarySlot:
-    """Retains WAL from the last checkpoint on. If the server refuses the slot, that is only logged. Not thread-safe."""
+    """A temporary replication slot that keeps the server from deleting WAL during a backup. Not thread-safe.
+
+    WAL is retained from the last checkpoint on. If the server refuses to create the slot, only a warning is logged.
+    """
 
     def __init__(self, server: WalServer) -> None:
         self._server = server

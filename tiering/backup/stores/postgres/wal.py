@@ -357,7 +357,11 @@ def read_segment_file(path: Path) -> tuple[SegmentHeader, bytes]:
 
 
 def _quote_setting(name: str, setting: str) -> sql.Composable:
-    """Quote a setting for ALTER SYSTEM, which would take a list of directories in one literal for one directory."""
+    """Quote a setting's value for ALTER SYSTEM.
+
+    The items of a list of directories or libraries are quoted separately, because PostgreSQL would treat a single
+    literal as one item.
+    """
     if name.endswith(("_directories", "_libraries")):
         return sql.SQL(", ").join(sql.Literal(path.strip(' "')) for path in setting.split(","))
     return sql.Literal(setting)

@@ -49,10 +49,10 @@ class ServerPosition:
 
 
 class WalStream:
-    """A replication connection. Not thread-safe.
+    """A PostgreSQL replication connection, over which WAL is received. Not thread-safe.
 
-    The user must be allowed to replicate. `application_name` identifies the connection in synchronous_standby_names.
-    `member_url` has only that host of the URL which has accepted the connection.
+    The user must be allowed to replicate. `application_name` identifies the connection in synchronous_standby_names. If
+    the URL lists several hosts, `member_url` is the URL of the host that accepted the connection.
     """
 
     def __init__(self, url: SecretStr, application_name: str) -> None:

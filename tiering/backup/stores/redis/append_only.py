@@ -39,13 +39,13 @@ class AofFile:
 
 @dataclass(frozen=True, slots=True)
 class AofSet:
-    """The append-only files of one server, as of an instant between two commands.
+    """The append-only files of one Redis server, as of an instant between two commands.
 
     Attributes:
-        files: in manifest order.
-        keys: the server's key count at that instant, including expired keys that it has not removed yet.
-        expiring: the number of keys that have a TTL.
-        offset: the replication offset.
+        files: The open files, in the order of the AOF manifest.
+        keys: The server's key count at that instant, including expired keys that it has not removed yet.
+        expiring: The number of keys that have a TTL.
+        offset: The server's replication offset.
     """
 
     manifest_name: str
@@ -152,10 +152,13 @@ class _UncountedBytes:
         self._high = 0
 
     def narrow(self, manifest: str, low: int, high: int, first: int) -> int | None:
-        """Record that between `low` and `high` bytes are omitted; return the exact count, or None if still unknown.
+        """Work out how many bytes of its append-only files Redis leaves out of `aof_current_size`.
+
+        The answer is either 0 or `first`, the size of the first file. Each call adds a measurement, which shows that
+        the answer is between `low` and `high`. Return None while both answers are still possible.
 
         Raises:
-            LookupError: neither candidate is in the range.
+            LookupError: Neither answer fits the measurements.
         """
         if manifest == self._manifest:
             low = max(low, self._low)

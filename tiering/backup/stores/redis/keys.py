@@ -93,12 +93,14 @@ def copy_keys(
     before_write: Callable[[Sequence[bytes]], None] = lambda _: None,
     before_add: Callable[[Mapping[bytes, bytes]], None] = lambda _: None,
 ) -> int:
-    """Copy every key of one server, with its TTL, to another server or cluster, and return the number copied.
+    """Copy every key of one Redis server, with its TTL, to another server or cluster. Return the number copied.
 
-    Existing keys with the same names are replaced. RESTORE verifies the checksum that DUMP adds to each value. If the
-    target rejects the dump format, or with `takes_dumps=False`, values are written with type-specific commands.
-    `before_write` gets each batch of keys before it is written. A session is only added, since its user may have just
-    logged in; `before_add` gets each batch of those, with their values.
+    Existing keys with the same names are replaced, except for login sessions, because their user may have just logged
+    in again. Values are copied with DUMP and RESTORE, which verifies a checksum. If the target rejects the dump format,
+    or if `takes_dumps` is false, values are written with type-specific commands.
+
+    `before_write` is called with each batch of keys before the batch is written. `before_add` is called likewise with
+    the sessions and their values.
     """
     count = 0
     cursor = 0

@@ -1,8 +1,8 @@
 """Delete cache entries and unwanted sessions from a temporary Redis, before its keys are restored.
 
-A cached row may have changed since the backup, and its stamp is still valid on the server that stored it. Entries are
-recognized by their content (access/stores/cache/entries.py), because applications may define kinds of their own, and
-may keep other data under the same prefixes.
+A row that was cached at the time of the backup may have changed since, and the destination would still accept the cache
+entry as valid. Cache entries are recognized by their content (access/stores/cache/entries.py) rather than their key,
+because applications may define their own kinds of entries, and may keep other data under the same prefixes.
 """
 
 from __future__ import annotations
