@@ -1,7 +1,8 @@
-"""Disaster recovery: drills with signed evidence, real recoveries, and the heartbeats that both rely on.
+"""Disaster recovery: real recoveries, recovery tests (drills) with signed reports, and heartbeat records.
 
-Read `api.py` first, then `drill.py` or `recover.py`. `rebuild/` restores a whole installation, and `reconcile/` brings
-restored stores together. Backups and the restore of a single store are in `backup/`.
+Read `api.py` first, then `drill.py` or `recover.py`. `rebuild/` restores a whole installation on a new machine.
+`reconcile/` corrects Tiering's metadata after databases or buckets were restored. Taking backups, and restoring a
+single server, are in `backup/`.
 """
 
 from lazy_loader import attach_stub

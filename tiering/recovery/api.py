@@ -1,8 +1,8 @@
-"""The functions that commands and tasks call to run recovery drills and recoveries, and to store drill reports.
+"""The functions that commands and tasks call to test disaster recovery, to recover, and to store test reports.
 
-They need only the recovery kit (`RecoverySettings`): the backup bucket and its key. If production is reachable, a drill
-also updates its saved description (the baseline). A recovery of the configured stores ends by reconciling Tiering's
-records with the restored data.
+They need only the location of the backups and their encryption key (`RecoverySettings`). If production is reachable, a
+recovery test (a drill) also updates the saved description of production that restores are compared with. A recovery of
+the configured servers ends by correcting Tiering's metadata to match the restored data.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from tiering.stores.postgres.connection import Postgres, fetch
 
 
 def build_drill_kit(settings: RecoverySettings) -> DrillKit:
-    """Collect the backups, objectives and schedules that a drill needs from the backup repository.
+    """Load what a disaster recovery test needs from the backup repository: backups, RTO/RPO targets and schedules.
 
     Raises:
-        NotFound: the vault has no baseline, so database names and objectives are unknown.
-        PolicyError: the baseline's policy file has no objectives.
+        NotFound: The repository has no saved description of production, so database names and targets are unknown.
+        PolicyError: The saved policy file defines no recovery objectives.
     """
     vault = open_vault(settings, for_transfer=True)
     file = "the policy file in the backups"
@@ -65,7 +65,7 @@ def build_drill_kit(settings: RecoverySettings) -> DrillKit:
 
 
 def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[StoreBackups]:
-    """Return the backups of every source that has any in the vault, except the server of TradingAgents-CN."""
+    """Return a `StoreBackups` for each server, bucket or directory that has backups, except TradingAgents-CN's."""
     sources = {(listed.store, listed.source) for listed in catalogue.list_backups() if listed.exists}
     return [
         backups_of(catalogue, store, source, scratch_dir) for store, source in sorted(sources) if source != PLATFORM
@@ -81,7 +81,7 @@ def run_configured_drill(
     *,
     is_quick: bool = False,
 ) -> DrillReport:
-    """Run all stages of a drill; see `open_drill`."""
+    """Run a complete disaster recovery test (a drill), and return its report. `open_drill` explains the arguments."""
     with open_drill(tier, incident, seed, incident_at, check, is_quick=is_quick) as recovery_drill:
         return run_stages(recovery_drill)
 
@@ -96,15 +96,18 @@ def open_drill(
     *,
     is_quick: bool = False,
 ) -> Iterator[RecoveryDrill]:
-    """Prepare a drill, and stop its scratch servers on exit. `check` is a query that returns only corrupt rows.
+    """Prepare a disaster recovery test (a drill), and stop its temporary servers after the `with` block.
 
-    If the primary is reachable, its baseline is updated meanwhile. Otherwise a table that a migration has changed since
-    the last baseline would be reported as wrongly restored. After a change of the policy file, that is done first.
-    The default `seed` is derived from the date of the incident.
+    `tier` is the number of the recovery group to test. `check` is an SQL query that returns only corrupt rows. The
+    default `seed` is derived from the date of the simulated incident.
+
+    If production is reachable, its saved description (the baseline) is updated in the background. Otherwise a table
+    that a migration has changed since the last update would be reported as wrongly restored. If the policy file has
+    changed, the update happens before the test begins.
 
     Raises:
-        PolicyError: the policy file has no recovery tiers.
-        BadArgument: it has no such tier, or the incident is in the future.
+        PolicyError: The policy file defines no recovery groups.
+        BadArgument: The policy file has no such group, or the incident is in the future.
     """
     seed = (incident_at or datetime.now(UTC)).toordinal() if seed is None else seed
     settings = load_recovery_settings()
@@ -144,7 +147,7 @@ def describe_missing_tier(tier: int) -> str:
 
 
 def _has_other_policy(vault: Vault) -> bool:
-    """Return whether the local policy file differs from the copy saved with the backups, in the newest baseline.
+    """Return whether the local policy file differs from the copy that was last saved in the backup repository.
 
     The result is False on a machine without production's settings.
     """
@@ -173,7 +176,7 @@ def _finds_no_rows(vault: Vault, statement: str, restored: RestoredStore) -> boo
 
 
 def store_evidence(report: DrillReport, file: Path | None = None) -> str:
-    """Sign a report and store it; return its name in the vault."""
+    """Sign the report of a disaster recovery test, store it in the backup repository, and return its object name."""
     settings = load_recovery_settings()
     evidence.store_record(open_vault(settings), signers_of(settings)[0], report.drill_id, document_of(report), file)
     return f"{evidence.PREFIX}{report.drill_id}.json"
@@ -197,10 +200,10 @@ def trusted_keys() -> list[str]:
 def choose_destinations(
     incident: Incident, stores: Sequence[StoreName], into: Mapping[str, str], directory: Path
 ) -> Destinations:
-    """Inspect the configured stores, and choose what to restore after an incident; see `plan/destinations.py`.
+    """Inspect the configured servers and buckets, and choose which of them to restore after an incident, and where.
 
     Raises:
-        NotFound: there are no backups.
+        NotFound: There are no backups.
     """
     sources = _open_sources()
     if not sources:
@@ -221,10 +224,12 @@ def choose_destinations(
 
 
 def find_last_good_time(check: str) -> SearchResult:
-    """Find the last time at which a query returned no rows from PostgreSQL, by test restores.
+    """Find the last time before a data corruption, by running the SQL query `check` on test restores of PostgreSQL.
+
+    The data counts as good at a time when the query returns no rows.
 
     Raises:
-        NotFound: there is no such time, or PostgreSQL has no backups.
+        NotFound: There is no such time, or PostgreSQL has no backups.
     """
     backups = next((backups for backups in _open_sources() if backups.store is StoreName.POSTGRESQL), None)
     if backups is None:
@@ -250,7 +255,10 @@ def find_last_good_time(check: str) -> SearchResult:
 def plan_recovery(
     to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = "", with_sessions: bool = True
 ) -> recover.RecoveryPlan:
-    """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
+    """Plan a recovery to the time `to` from the configured backups, without changing anything.
+
+    `into` maps each system to restore, such as `postgresql`, to its destination.
+    """
     plan = recover.plan_recovery(_open_sources(), to, _resolve_destinations(into), timeline, cluster)
     plan = replace(plan, with_sessions=with_sessions)
     if any(step.store is StoreName.POSTGRESQL for step in plan.steps):
@@ -261,14 +269,15 @@ def plan_recovery(
 def open_recovery(
     into: Mapping[str, str], plan: recover.RecoveryPlan, approved_by: str, actor: str
 ) -> AbstractContextManager[recover.RecoveryRun]:
-    """Begin a recovery from the configured vault; see `recover.open_recovery`."""
+    """Begin an approved recovery from the configured backups, and return a context manager that yields its stages."""
     return recover.open_recovery(_open_sources(), _resolve_destinations(into), plan, approved_by, actor)
 
 
 def finish_recovery(run: recover.RecoveryRun, at: datetime, actor: str, erase_again: EraseAgain) -> RecoveryOutcome:
     """Finish a recovery to the time `at`, and return its outcome.
 
-    If the stores cannot be reconciled yet, the notes list the legal holds and erasures that reconciling will reapply.
+    If Tiering's metadata cannot be corrected yet, the outcome's notes list the legal holds and erasures that will be
+    applied again when it is.
     """
     outcome = run.finish(actor, erase_again)
     if outcome.reconciled is None and outcome.notes:
@@ -279,7 +288,7 @@ def finish_recovery(run: recover.RecoveryRun, at: datetime, actor: str, erase_ag
 def run_recovery(
     into: Mapping[str, str], plan: recover.RecoveryPlan, approved_by: str, actor: str, erase_again: EraseAgain
 ) -> RecoveryOutcome:
-    """Run all stages of a recovery."""
+    """Carry out an approved recovery plan: restore each system, then return the restored systems to service."""
     with open_recovery(into, plan, approved_by, actor) as run:
         for source in run.sources:
             run.restore(source)
@@ -287,7 +296,7 @@ def run_recovery(
 
 
 def list_later_holds_and_erasures(at: datetime) -> list[str]:
-    """Describe the legal holds and erasures made after `at`, which are missing until the stores are reconciled."""
+    """Describe the legal holds and erasures made after `at`, which a recovery to that time temporarily undoes."""
     settings = load_recovery_settings()
     location = open_backup_location(settings), Keyring(settings.backup_key)
     try:
@@ -307,7 +316,7 @@ def list_later_holds_and_erasures(at: datetime) -> list[str]:
 
 
 def _resolve_destinations(into: Mapping[str, str]) -> dict[str, str]:
-    """Read each destination of the form `env:NAME` from that variable."""
+    """Replace each restore destination of the form `env:NAME` with the value of that environment variable."""
     return {
         store: load_url(place.removeprefix("env:")).get_secret_value() if place.startswith("env:") else place
         for store, place in into.items()

@@ -1,6 +1,6 @@
-"""Save and read the baseline: a description of production with which drills compare restored servers.
+"""Save and read the baseline: a description of production that recovery tests compare restored servers with.
 
-It contains database names, schemas, the policy file and the row counts of the drill's test queries (probes), but no
+A baseline contains the database names, the schemas, the policy file and the row counts of the test queries, but no
 secrets. The heartbeat service saves it in the backup repository.
 """
 
@@ -29,11 +29,15 @@ from tiering.stores.servers.schema_shapes import mongo_shape, postgres_shape
 PREFIX = "expected/"
 NAME_FORMAT = "%Y%m%dT%H%M%S%fZ"
 ABSENT_STORES_KEY = "without"
-"""The key in `site` that lists, separated by spaces, the stores that this installation does not use."""
-FILE_KEY_PREFIX = "file:"
-"""The prefix of the keys in `site` that hold the text of a data quality suite or SQL file.
+"""The key in `PrimaryBaseline.site` that lists the systems, such as Redis, that this installation does not use.
 
-The rest of the key is the file's path, as written in the policy file.
+The names are separated by spaces.
+"""
+FILE_KEY_PREFIX = "file:"
+"""The prefix of the keys in `PrimaryBaseline.site` that hold the text of a file that the policy refers to.
+
+Such a file is a set of data quality rules or an SQL file. The rest of the key is its path, as written in the policy
+file.
 """
 
 
@@ -42,10 +46,10 @@ class PrimaryBaseline:
     """A description of production's configuration, schemas and test query results at one time.
 
     Attributes:
-        site: hot_pg, warm_pg, hot_mongo and warm_mongo (database names), lake_bucket, files_bucket, and policies (the
-            text of the policy file); also `ABSENT_STORES_KEY` and `FILE_KEY_PREFIX`.
-        shapes: the schema objects of each `<store>/<database>`.
-        probe_rows: the result of `probes.count_rows`.
+        site: The database names (`hot_pg`, `warm_pg`, `hot_mongo`, `warm_mongo`), the bucket names (`lake_bucket`,
+            `files_bucket`), and the text of the policy file (`policies`) and of the files that it refers to.
+        shapes: The tables, indexes and other schema objects of each database, keyed by `<store>/<database>`.
+        probe_rows: How many rows each of the recovery test's queries returned on production.
     """
 
     taken_at: datetime
@@ -57,7 +61,10 @@ class PrimaryBaseline:
 def take_baseline(
     stores: Stores, site: Mapping[str, str], now: datetime, known_rows: Mapping[str, int] | None = None
 ) -> PrimaryBaseline:
-    """Read the schemas and probe row counts of the databases in `site`. For `known_rows`, see `probes.count_rows`."""
+    """Describe production for later recovery tests: read its schemas, and count the rows of the test queries.
+
+    `site` names the databases. `known_rows` has earlier counts, which spare production from running every query again.
+    """
     from tiering.recovery.probes import count_rows  # deferred: it imports the query engine
 
     shapes: dict[str, Mapping[str, str]] = {}
@@ -75,7 +82,7 @@ def take_baseline(
 
 
 def store_if_changed(vault: Vault, baseline: PrimaryBaseline) -> bool:
-    """Store a baseline if it differs from the newest one; return whether it was stored."""
+    """Save a description of production with the backups unless it is unchanged; return whether it was saved."""
     last = _first_readable(vault, _list_baselines(vault)[-1:])
     if _is_same(baseline, last):
         return False
@@ -94,11 +101,13 @@ def _is_same(baseline: PrimaryBaseline, last: PrimaryBaseline | None) -> bool:
 
 
 def read_around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
-    """Return the last baseline at or before a time, and the first one after it; None where there is none.
+    """Return the saved descriptions of production (baselines) from just before and just after the time `at`.
+
+    Either one is None if it does not exist.
 
     Raises:
-        NotFound: the vault has no baseline.
-        KeyMissing: none can be decrypted.
+        NotFound: The backup repository has no baseline at all.
+        KeyMissing: No baseline can be decrypted.
     """
     names = _list_baselines(vault)
     if not names:
@@ -122,7 +131,7 @@ def read_around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, Pri
 
 
 def read_newest(vault: Vault) -> PrimaryBaseline:
-    """Return the newest baseline. Raises NotFound if there is none."""
+    """Return the newest saved description of production (the baseline); raise NotFound if there is none."""
     baseline = read_around(vault, datetime.max.replace(tzinfo=UTC))[0]
     assert baseline is not None
     return baseline
@@ -131,10 +140,10 @@ def read_newest(vault: Vault) -> PrimaryBaseline:
 def update_baseline(*, recount: bool = False) -> bool:
     """Describe production, and save the description with the backups if it has changed; return whether it was saved.
 
-    With `recount`, the probes that already had their `min_rows` are run again.
+    With `recount`, every test query is run again, even if it returned enough rows last time.
 
     Raises:
-        SettingsError: there is no backup key, and therefore no vault.
+        SettingsError: No backup encryption key is configured.
     """
     settings = load_settings()
     if settings.backup_key is None:

@@ -40,7 +40,10 @@ _POSTGRES = "postgresql/main"
 
 @dataclass(frozen=True, slots=True)
 class ComposeRequest:
-    """The options of a Compose recovery. Empty `stores` selects the databases and the lake, if they have backups."""
+    """The options for recovering a Docker Compose installation.
+
+    If `stores` is empty, PostgreSQL, MongoDB and the S3 buckets are restored, provided that they have backups.
+    """
 
     to: str
     stores: tuple[StoreName, ...] = ()
@@ -57,11 +60,11 @@ class ComposeRequest:
 
 @dataclass(frozen=True, slots=True)
 class _Journal:
-    """The saved progress of a recovery that was approved but has not finished.
+    """The saved progress of a Docker Compose recovery that was approved but has not finished.
 
     Attributes:
-        pending: the sources that are not restored yet.
-        phrase: what approved its plan; empty if all destinations were empty.
+        pending: The servers and buckets that have not been restored yet.
+        phrase: The confirmation phrase with which the operator approved overwriting data, or "" if none was needed.
     """
 
     request: ComposeRequest
@@ -95,7 +98,10 @@ class ComposeRecovery:
         return all(step.store in confirm.split() for step in plan.steps if step.occupant)
 
     def plan(self, request: ComposeRequest) -> RecoveryPlan:
-        """Plan a recovery, or the rest of an interrupted one. Raises as `recover.plan_recovery`."""
+        """Plan the recovery of a Docker Compose installation, or the rest of an interrupted recovery.
+
+        Raise BadArgument or NotFound if the backups cannot be restored as requested.
+        """
         if self._journal and self.continues(request):
             sources = self._journal.pending
             # `latest` must stay the time of the stores that are restored. The lake alone has no such time.
@@ -116,10 +122,10 @@ class ComposeRecovery:
         )
 
     def restore(self, request: ComposeRequest, plan: RecoveryPlan, approved_by: str) -> RecoveryOutcome:
-        """Restore the stores of an approved plan.
+        """Restore the databases and buckets in an approved recovery plan into the Docker Compose volumes.
 
         Raises:
-            HeldError: this project, or another with the same backup location, is still running.
+            HeldError: This Compose project, or another one with the same backup location, is still running.
         """
         if running := self._find_running():
             raise errors.HeldError("recover", plan.moment, f"{running} is still running", "Run `compose down` first.")
@@ -147,10 +153,10 @@ class ComposeRecovery:
         return RecoveryOutcome(results, notes=(*notes, NEXT_STEP))
 
     def abandon(self) -> RecoveryOutcome:
-        """Give up an interrupted recovery, and keep the stores as they are.
+        """Give up an interrupted Docker Compose recovery, and keep the databases as they are.
 
-        If some stores were not restored, the next `compose up` still reconciles the stores. If all were restored, that
-        finishing step is skipped, and the high-water marks (counters that reveal a restore) then block moves.
+        If some systems were not restored, the next `compose up` still corrects Tiering's metadata to match them. If all
+        were restored, that final step is skipped, and Tiering refuses to move data until `tiering reconcile` has run.
         """
         if self._journal and self._journal.pending:
             self._save(replace(self._journal, pending=()))
@@ -159,10 +165,10 @@ class ComposeRecovery:
         return RecoveryOutcome([], notes=("`compose up -d` will start without finishing a recovery.",))
 
     def finish(self, erase_again: EraseAgain) -> RecoveryOutcome:
-        """Finish the recovery, if there is one.
+        """Run the final steps of a Docker Compose recovery once the servers are up, if a recovery is waiting for them.
 
         Raises:
-            HeldError: it was interrupted, so the stores are not at the same time.
+            HeldError: The recovery was interrupted, so not all systems were restored to the same time.
         """
         if self._journal is None:
             return RecoveryOutcome([], notes=("No recovery is unfinished.",))

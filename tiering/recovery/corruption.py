@@ -1,7 +1,8 @@
-"""Find the last good recovery target before a data corruption, by binary search over test restores.
+"""Find the last point in time before a data corruption, by a binary search over test restores.
 
-Replicas do not help, because they have the corruption too. The candidates are the heartbeats of the latest restore, one
-a second. Corrupt data stays corrupt, so log2(n) + 1 restores are enough. The caller's `check` detects the corruption.
+Replicas do not help, because they contain the corruption too. The candidate times are those of Tiering's heartbeat
+records, which are one second apart. Corrupt data stays corrupt, so log2(n) + 1 restores are enough. The caller's
+`check` detects the corruption.
 """
 
 from __future__ import annotations
@@ -42,12 +43,13 @@ class SearchResult:
 def find_last_good(
     backups: StoreBackups, window: Window, latest: datetime, site: Mapping[str, str], seed: int, check: Check | None
 ) -> SearchResult:
-    """Find the last time at which a store's data was good.
+    """Find the last time at which a database's data was not corrupt, by restoring it to different times.
 
-    Without `check`, a corruption is simulated from a heartbeat that `seed` chooses.
+    `check` says whether a restore's data is good. Without `check`, a corruption is simulated at a pseudo-random time
+    that `seed` determines.
 
     Raises:
-        TieringError: the latest recoverable time cannot be restored.
+        TieringError: The latest recoverable time cannot be restored.
     """
     if window.moments:
         return _search_snapshots(backups, window, latest, check)
@@ -86,7 +88,7 @@ def find_last_good(
 
 
 def _choose_first_bad(beats: list[Beat], seed: int) -> Beat:
-    """Choose the heartbeat at which a simulated corruption begins.
+    """Choose the heartbeat record, and so the second, at which a recovery test's simulated corruption begins.
 
     It must directly follow another heartbeat, or an earlier recovery's downtime would count as lost data.
     """
@@ -127,7 +129,7 @@ def _is_data_good(
 
 
 def _time_before_next_beat(beats: list[Beat], index: int, window: Window) -> datetime:
-    """Return the last recoverable time at which this heartbeat was the newest one."""
+    """Return the last restorable time between the heartbeat record at `index` and the next heartbeat."""
     if index + 1 == len(beats):
         return beats[index].at
     at = beats[index].at

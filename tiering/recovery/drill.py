@@ -49,29 +49,35 @@ from tiering.recovery.restored_point import RestoredPoint
 from tiering.recovery.run import DrillKit, DrillRun, defect_code
 
 GRACE = timedelta(hours=1)
-"""How long after its scheduled time a backup counts as stale; it needs time to run."""
+"""How long a scheduled backup may be overdue before a recovery test reports it, since backups take time."""
 
 INCIDENT_WAIT_MAX = timedelta(minutes=1)
-"""How far in the future a simulated incident may be. The drill waits, since the time may be another machine's."""
+"""How far in the future a recovery test's simulated incident may be.
+
+The test waits until that time, which may come from another machine's clock.
+"""
 
 CLOCK_SKEW_MAX = timedelta(seconds=2)
-"""How long after the incident a restored write may be dated, since the vault's clock is known only to the second."""
+"""How long after a simulated incident a restored write may be dated before this is reported as clock skew.
+
+Some tolerance is needed, because the backup repository's timestamps are only precise to the second.
+"""
 
 NOT_RESTORED = StageOutcome("not restored", is_skipped=True)
 
 
 class RecoveryDrill:
-    """Runs the stages of one recovery drill. It owns the temporary servers, which `close` stops.
+    """Runs the stages of one disaster recovery test (a drill). `close` stops the test's temporary servers.
 
-    Call `choose_points` first and, for a corruption, `search_last_good`. Then, for each recovery point, call `restore`
-    and `verify` for every source (sources may run in parallel), `compare`, `probe` (only at the latest point) and
-    `release`. Call `report` last.
+    Call `choose_points` first, and then `search_last_good` if the incident is a data corruption. For each point in
+    time, call `restore` and `verify` for every server (these may run in parallel), then `compare`, `probe` (only at the
+    latest point) and `release`. Call `report` last.
 
-    RTO and RPO are measured from `incident_at`, by default the start of the drill. Without `check`, a corruption is
-    simulated at a random heartbeat. With `is_quick`, only the latest recovery point is restored.
+    RTO and RPO are measured from `incident_at`, which defaults to the start of the test. Without `check`, a corruption
+    is simulated at a random time. With `is_quick`, only the latest point in time is restored.
 
     Raises:
-        BadArgument: the policy file has no such tier, or the incident is in the future.
+        BadArgument: The policy file has no recovery group with the number `tier`, or the incident is in the future.
     """
 
     def __init__(
@@ -117,7 +123,7 @@ class RecoveryDrill:
         self._is_closed = False
 
     def choose_points(self) -> DrillPlan:
-        """Find the recovery window of each source, and choose the recovery points that all of them can reach."""
+        """Choose the points in time that the recovery test restores, among those that every system's backups cover."""
         run = self._run
         with self._enter_stage() as defects:
             with run.phase("choose"):
@@ -134,21 +140,21 @@ class RecoveryDrill:
         return replace(self._build_plan(defects), needs_search=needs_search)
 
     def search_last_good(self) -> DrillPlan:
-        """Replace the latest recovery point by the last one before the corruption."""
+        """Search for the last time before the data corruption, and test that time instead of the latest one."""
         with self._enter_stage() as defects:
             latest = _find_last_good_time(self._run, self._windows, self._points[0].at, self._check)
         self._points = (RecoveryPoint(Pick.LATEST, latest), *(point for point in self._points[1:] if point.at < latest))
         return self._build_plan(defects)
 
     def restore(self, point: RecoveryPoint, source: str) -> StageOutcome:
-        """Restore one source to a recovery point, on scratch servers that run until `release`."""
+        """Restore one server's backup to a point in time, on a temporary server that runs until `release` is called."""
         backups = next(backups for backups, _ in self._windows if backups.subject == source)
         with self._enter_stage() as defects:
             copy = self._restored_point(point).restore(backups)
         return StageOutcome(f"restored from backup {copy.backup_id}" if copy else "", tuple(defects))
 
     def verify(self, point: RecoveryPoint, source: str) -> StageOutcome:
-        """Check a restored source's internal consistency and heartbeats, and compare it with production's baseline."""
+        """Check that a restored server is consistent, has lost no writes, and has the same schema as production."""
         with self._enter_stage() as defects:
             if source not in self._restored_point(point).copies:
                 return NOT_RESTORED
@@ -156,7 +162,7 @@ class RecoveryDrill:
         return StageOutcome("the restored data is consistent and matches the primary", tuple(defects))
 
     def compare(self, point: RecoveryPoint) -> StageOutcome:
-        """Check that all sources were restored to the same point, on the same history as the latest restore."""
+        """Check that all servers were restored to the same time, and that their data agrees with the latest restore."""
         with self._enter_stage() as defects:
             if not self._restored_point(point).copies:
                 return NOT_RESTORED
@@ -183,7 +189,7 @@ class RecoveryDrill:
         return StageOutcome("; ".join(answers), tuple(defects))
 
     def release(self, point: RecoveryPoint) -> None:
-        """Stop the scratch servers of a recovery point, and remove their files."""
+        """Stop the temporary servers that were restored to this point in time, and delete their files."""
         if point.pick is Pick.LATEST and Pick.INVENTORY in self._restored:
             self._restored[Pick.INVENTORY].close()
         self._restored_point(point).close()
@@ -194,7 +200,7 @@ class RecoveryDrill:
         return _build_report(self._run, self._points, latest.common if latest else None)
 
     def close(self) -> None:
-        """Wait for the stages that other threads are running, refuse further ones, and stop every scratch server."""
+        """End the recovery test: wait for its running stages, refuse new ones, and stop all its temporary servers."""
         with self._activity:
             self._is_closed = True
             self._activity.wait_for(lambda: not self._stages_running)
@@ -225,11 +231,11 @@ class RecoveryDrill:
 
     @cached_property
     def _matching_lake(self) -> RestoredPoint:
-        """The restored stores on which to run the lake's test queries.
+        """The restored servers on which to run the test queries that read the Parquet files on S3.
 
-        Normally these are the stores at the latest recovery point. If data has moved since the lake's last backup, the
-        other stores are restored to the time of that backup. Later objects are in no backup, which the RPO measures as
-        a loss, but which is not a defect.
+        Normally these are the servers that were restored to the latest time. If rows were moved to S3 after the last
+        backup of S3, the databases are restored again, to the time of that backup. The newer files are in no backup,
+        which counts towards the measured RPO, but is not a defect.
         """
         run = self._run
         latest = self._restored[Pick.LATEST]
@@ -264,7 +270,7 @@ class RecoveryDrill:
 
 
 def run_stages(drill: RecoveryDrill) -> DrillReport:
-    """Run all stages of a drill, those of different sources in parallel."""
+    """Run all stages of a disaster recovery test, restoring different servers in parallel, and return the report."""
     plan = drill.choose_points()
     if plan.needs_search:
         plan = drill.search_last_good()
@@ -283,7 +289,7 @@ def _restore_and_verify(drill: RecoveryDrill, point: RecoveryPoint, source: str)
 
 
 def _run_per_source(action: Callable[[str], None], sources: Sequence[str]) -> None:
-    """Run an action for each source in a thread that inherits the context, so that its log lines reach the caller."""
+    """Run `action` for each source in parallel threads, which inherit the caller's context so that logging works."""
     with ThreadPoolExecutor(len(sources), "drill") as pool:
         for future in [pool.submit(copy_context().run, action, source) for source in sources]:
             future.result()
@@ -340,7 +346,10 @@ def _as_of_incident(run: DrillRun, backups: StoreBackups, clock_offset: timedelt
 
 
 def _find_window(run: DrillRun, source: StoreBackups, clock_offset: timedelta) -> tuple[StoreBackups, Window] | None:
-    """Find a source's recovery window at the incident. A missing or stale backup is a defect."""
+    """Return a server's backups, and the period that they could restore, as of a recovery test's simulated incident.
+
+    A missing or overdue backup is recorded as a defect. Return None if nothing can be restored.
+    """
     subject = source.subject
     try:
         backups = _as_of_incident(run, source, clock_offset)
@@ -387,7 +396,7 @@ def _find_platform_window(run: DrillRun, clock_offset: timedelta) -> tuple[Store
 
 
 def _find_windows(run: DrillRun, clock_offset: timedelta) -> list[tuple[StoreBackups, Window]]:
-    """Find the recovery windows of the stores in scope."""
+    """Return the backups and the restorable period of each server that a recovery test covers."""
     pairs = []
     for source in run.kit.sources:
         if source.store in run.scope.stores and (pair := _find_window(run, source, clock_offset)):
@@ -401,7 +410,7 @@ def _find_windows(run: DrillRun, clock_offset: timedelta) -> list[tuple[StoreBac
 def _find_last_good_time(
     run: DrillRun, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None
 ) -> datetime:
-    """Find the last recovery target before the corruption; if there is none, return the latest."""
+    """Find the last restorable time before the data corruption in a recovery test; return `latest` if there is none."""
     search_window = next((window for backups, window in pairs if backups.is_logical), None)
     search_window = search_window or drill.choose_search_window([window for _, window in pairs])
     if search_window is None:

@@ -1,7 +1,8 @@
-"""Drill evidence: the report as signed JSON, stored in the vault and as a file that auditors can verify.
+"""Sign, store and verify the reports of disaster recovery tests (drills), as evidence for auditors.
 
-Records are signed with Ed25519, with a key derived from the backup key or from a separate evidence key. Each contains
-the hash of the previous one, so a missing record is detected. Failed drills are signed too.
+A report is signed JSON, stored in the backup repository and optionally in a file. The Ed25519 signing key is derived
+from the backup key or from a separate evidence key. Each record contains the hash of the previous record, so a missing
+record is detected. Reports of failed tests are signed too.
 """
 
 from __future__ import annotations
@@ -37,10 +38,13 @@ log = logging.getLogger(__name__)
 PREFIX = "evidence/"
 KIND = "tiering drill evidence 1"
 SEARCHED_RECORDS_MAX = 20
-"""The search for the last passed drill reads at most this many records."""
+"""How many of the newest reports are searched for the last disaster recovery test that passed."""
 
 _UNREADABLE = "unreadable "
-"""The prefix of a link to a previous record that could not be decrypted. The record's name replaces its hash."""
+"""Marks a signed report's link to the previous report if that report could not be decrypted.
+
+The link is then this prefix followed by the previous report's name, instead of its hash.
+"""
 
 _PURPOSE = b"tiering evidence ed25519"
 
@@ -73,10 +77,10 @@ class EvidenceSigner:
 def store_record(
     vault: Vault, signer: EvidenceSigner, name: str, document: Mapping[str, Any], file: Path | None
 ) -> dict[str, Any]:
-    """Sign a document and store it in the vault, and optionally in a file with mode 0600.
+    """Sign a recovery test's report, and store it in the backup repository and optionally in a private file.
 
     Raises:
-        AlreadyExists: evidence with this name exists.
+        AlreadyExists: A report with this name already exists.
     """
     last_name = max((stat.key for stat in vault.list_objects(PREFIX)), default="")
     previous = ""
@@ -130,10 +134,10 @@ def verify_evidence_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str
 
 
 def read_evidence_history(vault: Vault, trusted_keys: Sequence[str]) -> list[tuple[str, dict[str, Any]]]:
-    """Verify the hash chain and every signature of the evidence in the vault; return the records, oldest first.
+    """Verify all signed recovery test reports in the backup repository, and return them, oldest first.
 
     Raises:
-        CorruptCopy: a record was modified or removed.
+        CorruptCopy: A report was modified or removed, as shown by its signature or by the chain of hashes.
     """
     records: list[tuple[str, dict[str, Any]]] = []
 
@@ -154,10 +158,12 @@ def read_evidence_history(vault: Vault, trusted_keys: Sequence[str]) -> list[tup
 
 
 def last_passed_at(vault: Vault, trusted_keys: Sequence[str]) -> datetime | None:
-    """Return the start of the newest drill that passed; None if none of the last `SEARCHED_RECORDS_MAX` did.
+    """Return when the newest disaster recovery test that passed began, or None if no recent test passed.
+
+    Only the last `SEARCHED_RECORDS_MAX` reports are read.
 
     Raises:
-        CorruptCopy: a record was modified.
+        CorruptCopy: A signed report was modified.
     """
     for stat in reversed(deque(vault.list_objects(PREFIX), SEARCHED_RECORDS_MAX)):
         if (data := _read_record(vault, stat.key)) is None:
@@ -171,10 +177,10 @@ def last_passed_at(vault: Vault, trusted_keys: Sequence[str]) -> datetime | None
 
 
 def newest_by_tier(vault: Vault, trusted_keys: Sequence[str]) -> dict[int, dict[str, Any]]:
-    """Return the report of each recovery tier's newest drill, whether or not it passed.
+    """Return the report of the newest disaster recovery test of each recovery group, whether or not it passed.
 
     Raises:
-        CorruptCopy: a record was modified.
+        CorruptCopy: A signed report was modified.
     """
     # Names begin with the drill's time and are listed in order, so the last name of each tier is its newest.
     names = {}
@@ -189,7 +195,7 @@ def newest_by_tier(vault: Vault, trusted_keys: Sequence[str]) -> dict[int, dict[
 
 
 def _read_record(vault: Vault, name: str) -> bytes | None:
-    """Return a record, or None if its key is missing."""
+    """Download a signed report from the backup repository; return None if its encryption key is not configured."""
     try:
         return vault.read(name)
     except errors.KeyMissing:
@@ -205,7 +211,7 @@ def _invalid_evidence_error(cause: str, hint: str = "") -> errors.CorruptCopy:
 
 
 def signers_of(settings: Settings | RecoverySettings) -> list[EvidenceSigner]:
-    """Derive the signing keys. The first one signs; all of them verify.
+    """Derive the keys for recovery test reports. The first key signs new reports, and all of them can verify.
 
     Raises:
         SettingsError: TIERING_EVIDENCE_KEY is not 32 bytes in base64.

@@ -1,7 +1,8 @@
-"""The end of a recovery, once the restored servers run: reconcile, start a new heartbeat chain, and take backups.
+"""The last steps of a recovery, once the restored servers run: correct Tiering's metadata, and take new backups.
 
-What remains to be done is read from the servers and the vault. So this can run on any machine that has the settings,
-and an interrupted run is finished by repeating it.
+A new chain of heartbeat records is started too. What remains to be done is read from the servers and the backup
+repository. These steps can therefore run on any machine that has the settings, and an interrupted run is finished by
+repeating it.
 """
 
 from __future__ import annotations
@@ -56,12 +57,12 @@ _PGBACKREST = "A recovered PostgreSQL needs its archive_command again, and a ful
 
 
 def finish_configured_stores(actor: str, erase_again: EraseAgain, report: Reporter) -> RecoveryOutcome:
-    """Finish a recovery whose servers the operator has started. Lost buckets are restored first.
+    """Finish a recovery whose servers the operator has started. S3 buckets that were lost are restored first.
 
     Raises:
-        StoreUnavailable: a server is not running.
+        StoreUnavailable: A server is not running.
         HeldError: MongoDB has not been restored.
-        NotOwner: PostgreSQL has not been restored, or is a copy.
+        NotOwner: PostgreSQL has not been restored, or is a copy that may not write to the backups.
     """
     settings = load_settings()
     catalogue = open_catalogue(settings, for_transfer=True)
@@ -113,7 +114,7 @@ def reconcile_and_back_up(
     erase_again: EraseAgain,
     report: Reporter = log.info,
 ) -> RecoveryOutcome:
-    """Return restored stores to service: reconcile them, start a new heartbeat chain, and take backups.
+    """Return restored databases to service: correct Tiering's metadata, restart the heartbeats, and take backups.
 
     A failure of the heartbeat or backup steps is reported in the result instead of being raised.
     """

@@ -41,7 +41,10 @@ from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats
 log = logging.getLogger(__name__)
 
 COMPARED_BEATS = 7200
-"""Heartbeats compared at startup. Stores that are more than two hours apart need manual action."""
+"""How many recent heartbeat records of each database are compared when the heartbeat service starts.
+
+That is two hours' worth. Databases that are further apart need manual action.
+"""
 
 KEEP_FOR = timedelta(days=2)
 # One day of heartbeats.
@@ -59,12 +62,12 @@ _SECOND = timedelta(seconds=1)
 
 @dataclass
 class HeartbeatLane:
-    """One store's queue of heartbeats, and its status.
+    """The heartbeat records that are waiting to be written to one database or bucket, and the status of its writes.
 
     Attributes:
-        pending: the heartbeats that the store has not acknowledged.
-        acknowledged: the newest heartbeat that the store has.
-        problem: why the last write failed; empty if it succeeded.
+        pending: The heartbeats that have not been written yet.
+        acknowledged: The newest heartbeat that was written.
+        problem: Why the last write failed, or "" if it succeeded.
     """
 
     ledger: BeatLedger
@@ -89,7 +92,10 @@ class RefusalAlarm:
         self._is_firing = False
 
     def record_failure(self, error: errors.TieringError, now: float) -> None:
-        """Record a write that failed at a monotonic time."""
+        """Record a failed heartbeat write, and alert if a reachable store has refused writes for over a minute.
+
+        `now` is a value of `time.monotonic()`.
+        """
         if self._failing_since is None:
             self._failing_since = now
         if self._is_firing or now - self._failing_since <= ALARM_SECONDS:
@@ -106,7 +112,7 @@ class RefusalAlarm:
         self._send(Notice("HeartbeatsRefused", body, is_good=False))
 
     def record_success(self) -> None:
-        """Record a write that succeeded."""
+        """Record a successful heartbeat write, and send a "resolved" notification if an alert was firing."""
         if self._is_firing:
             body = f"HeartbeatsRefused ({self._store}) is resolved."
             self._send(Notice("resolved: HeartbeatsRefused", body, is_good=True))
@@ -123,15 +129,17 @@ class RefusalAlarm:
 
 
 class HeartbeatWriter:
-    """Writes heartbeats for the duration of its `with` block. `lanes` has the status of each store.
+    """Writes a heartbeat record to every database each second, for the duration of its `with` block.
+
+    `lanes` has the status of each database.
 
     Args:
-        ledgers: one for each store.
-        notify_urls: the channels of each `RefusalAlarm`, besides the log.
-        new_chain: start a new chain, after a restore has left the stores with different histories.
+        ledgers: An object for each database or bucket that reads and writes its heartbeats.
+        notify_urls: Where to send an alert if a database refuses the writes. Alerts are also logged.
+        new_chain: Whether to start a new hash chain, after a restore has left the databases with different histories.
 
     Raises:
-        VerificationError: on entry, if the stores disagree about past heartbeats.
+        VerificationError: The databases disagree about past heartbeats when the `with` block is entered.
     """
 
     def __init__(
@@ -280,10 +288,12 @@ class HeartbeatLock:
         self._held.close()
 
     def renew(self) -> None:
-        """Take the lock unless it is held. An unreachable server is ignored, so the other stores still get heartbeats.
+        """Take the heartbeat service's lock, unless this process still holds it.
+
+        An unreachable PostgreSQL server is ignored, so that the other databases still get heartbeats.
 
         Raises:
-            LeaseHeld: another heartbeat service is running.
+            LeaseHeld: Another heartbeat service is running.
         """
         if self._is_held():
             return
@@ -302,7 +312,10 @@ class HeartbeatLock:
 
 
 class HeartbeatService(Service):
-    """The `tiering heartbeat` service: writes the heartbeats, and keeps the primary's baseline up to date."""
+    """The `tiering heartbeat` service, which writes a timestamped record to every database once a second.
+
+    The service also keeps the saved description of production, which recovery tests use, up to date.
+    """
 
     def __init__(self, report: Reporter, new_chain: bool = False, seconds: float = math.inf) -> None:
         self._report = report

@@ -26,12 +26,12 @@ READ_SECONDS = 10
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A notification.
+    """A notification for an operator.
 
     Attributes:
-        title: one line.
-        body: plain text without secrets.
-        is_good: no action is needed.
+        title: A one-line summary.
+        body: The message, as plain text without secrets.
+        is_good: Whether this is good news that needs no action.
     """
 
     title: str
@@ -41,7 +41,11 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """The outcome for one channel: its URL scheme (never its address), and why it failed; empty on success."""
+    """The result of sending a notification to one channel.
+
+    `channel` is the channel's URL scheme, and never its address. `problem` says why sending failed, or is "" on
+    success.
+    """
 
     channel: str
     problem: str = ""

@@ -44,10 +44,10 @@ log = logging.getLogger(__name__)
 COUNT_TIMEOUT = timedelta(seconds=10)
 
 UNREACHABLE_URL = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
-"""The URL of a server that was not restored: connections are refused immediately."""
+"""A placeholder URL for a server that a recovery test did not restore. Connections to it are refused at once."""
 
 ROWS_MAX = 10_000
-"""A probe reads no more rows than this, unless its `min_rows` is higher."""
+"""The most rows that a recovery test's query reads, unless its `min_rows` is higher."""
 
 PENDING_WORK_CODES = frozenset(
     {FindingCode.SCHEMA_DRIFT, FindingCode.STALE_MOVE, FindingCode.OVERDUE_TRASH, FindingCode.MISSING_TRASH}
@@ -60,7 +60,7 @@ Production had that work pending, so an exact restore has it too.
 
 @dataclass(frozen=True, slots=True)
 class RestoredPlatform:
-    """What a probe needs: the restored servers, `Stores` connected to them, and the default query timeout."""
+    """The restored servers on which a recovery test runs its queries, with connections and a default timeout."""
 
     stores: Stores
     copies: Mapping[StoreName, RestoredStore]
@@ -115,11 +115,13 @@ def run_probe(platform: RestoredPlatform, probe: Probe) -> QueryAnswer:
 
 
 def count_rows(stores: Stores, objectives: Objectives, known_rows: Mapping[str, int] | None) -> dict[str, int]:
-    """Count on production the rows of each probe that sets `min_rows`, keyed by `key_of_query`.
+    """Run the recovery test's queries on production, and return the row counts that a restore should reach.
 
-    Each count is capped at `min_rows`. To spare production, a probe that reached `min_rows` in `known_rows` is not run
-    again, and the others are stopped after `COUNT_TIMEOUT`. Without `known_rows`, all probes run with their own
-    timeouts. A probe that fails is omitted.
+    Only queries that set `min_rows` are run, and each count is capped at `min_rows`. The result is keyed by
+    `key_of_query`, and omits queries that fail.
+
+    To spare production, a query that reached `min_rows` in the earlier counts `known_rows` is not run again, and the
+    others are stopped after `COUNT_TIMEOUT`. Without `known_rows`, all queries run with their own timeouts.
     """
     counts: dict[str, int] = {}
     for tier in objectives.tiers:
@@ -141,7 +143,7 @@ def count_rows(stores: Stores, objectives: Objectives, known_rows: Mapping[str, 
 
 
 def _reads_deep_archive(stores: Stores, spec: ProbeQuery) -> bool:
-    """Return whether a query names a dataset in deep archive: reading it would request a restore, which is charged."""
+    """Return whether a query mentions a dataset that uses S3 deep archive, so that running it could incur fees."""
     words = set(re.findall(r"\w+", spec.text.lower())) if spec.store is StoreName.LAKE else set()
     datasets = [dataset for dataset in stores.policies.datasets if dataset.name in words]
     return any(StorageClass.DEEP_ARCHIVE in dict(dataset.storage) for dataset in datasets)
@@ -150,7 +152,11 @@ def _reads_deep_archive(stores: Stores, spec: ProbeQuery) -> bool:
 def run_probe_query(
     stores: Stores, redis: SecretStr, spec: ProbeQuery, timeout: timedelta, *, is_dry: bool = False
 ) -> QueryAnswer:
-    """Run a query of the policy file. With `is_dry`, only have the server check it. Raises like `run_probe`."""
+    """Run one of the recovery test queries that the policy file defines, and return its row count.
+
+    With `is_dry`, the server only validates the query. Raise BadProbe if the query is invalid, and TimedOut if it takes
+    too long.
+    """
     limit = spec.timeout or timeout
     rows_max = max(ROWS_MAX, spec.rows_min)
     is_warm = spec.database == "warm"
@@ -172,7 +178,10 @@ def run_probe_query(
 
 
 def _probe_postgres(platform: RestoredPlatform) -> str:
-    """Commit a transaction, and verify the audit trail's hash chain without its anchors in the lake's bucket."""
+    """Test a restored PostgreSQL by committing a transaction and verifying the audit trail's chain of hashes.
+
+    The copies of the hashes on S3 are not checked.
+    """
     xid = probes.write_to_postgres(platform.stores.hot)
     links = (ChainLink(*link) for link in audit.read_chain_links(platform.stores.warm))
     if broken := next(find_breaks(links, ()), None):
@@ -197,7 +206,10 @@ def _probe_due_moves(platform: RestoredPlatform) -> str:
 
 
 def _probe_lake(platform: RestoredPlatform) -> str:
-    """Compare the lake with the ledger. MongoDB is not read: if it is restored at all, it may be at another time."""
+    """Check that the restored Parquet files match Tiering's restored metadata, and return a summary.
+
+    MongoDB is not checked, because it may not have been restored, or may have been restored to another time.
+    """
     postgres = platform.copies[StoreName.POSTGRESQL]
     report = run_fsck(platform.stores, postgres.at, deep=True, skips_mongo=True)
 

@@ -61,12 +61,12 @@ class RecoveryStep:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """The plan of a recovery, for approval. Destinations are shown without passwords.
+    """The plan of a recovery, which the operator approves. Destinations are shown without passwords.
 
     Attributes:
-        is_latest: `at` was the latest recoverable time, and so differs from one plan to the next.
-        is_side_copy: the restored servers will run beside the primary, and do not replace it.
-        with_sessions: as in `RestoreRequest`.
+        is_latest: Whether `at` was chosen as the latest recoverable time, and so differs from one plan to the next.
+        is_side_copy: Whether the restored servers will run beside production instead of replacing it.
+        with_sessions: Whether to restore the login sessions in Redis.
     """
 
     at: datetime
@@ -89,7 +89,7 @@ class RecoveryPlan:
 
     @property
     def needs_approval(self) -> bool:
-        """Whether any destination is not empty."""
+        """Whether the recovery needs the operator's approval, because a destination already contains data."""
         return any(step.occupant for step in self.steps)
 
     @property
@@ -108,7 +108,7 @@ class RecoveryPlan:
 
     @property
     def markdown(self) -> str:
-        """The plan as shown for approval."""
+        """The recovery plan as Markdown, for the operator who has to approve it."""
         lines = [f"# Recovery to {self.moment}" + (f" on timeline {self.timeline}" if self.timeline else ""), ""]
         lines += ["| store | backup | destination | current contents |", "|---|---|---|---|"]
         lines += [
@@ -133,15 +133,16 @@ def _describe_occupant(step: RecoveryStep) -> str:
 def plan_recovery(
     sources: Sequence[StoreBackups], to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = ""
 ) -> RecoveryPlan:
-    """Validate the recovery target and inspect the destinations, without changing anything.
+    """Plan a recovery: check that the backups cover the target time, and inspect the destinations. Nothing is changed.
 
-    `to` is a time with a time zone, or `latest`. `into` has a destination for each `store` or `store/source`.
-    `timeline` is the PostgreSQL timeline to follow, by default the one that the primary was on at the target.
-    `cluster` is the PostgreSQL cluster, if the vault has several.
+    `to` is a time with a time zone, or `latest`. `into` maps each system to restore, such as `postgresql` or
+    `mongodb/warm`, to its destination. `timeline` is the PostgreSQL timeline to follow, by default the primary's
+    timeline at the target time. `cluster` selects the PostgreSQL cluster if several were backed up.
 
     Raises:
-        BadArgument: a store has no backups, or the target is not recoverable; the message gives the window.
-        NotFound: the operator has to name the cluster.
+        BadArgument: A system has no backups, or cannot be restored to that time. The message says which times are
+            possible.
+        NotFound: The operator has to choose the PostgreSQL cluster.
     """
     target = None if to == LATEST else parse_instant(to, f"Write {LATEST}, or {EXAMPLE}.")
     if cluster and not any(name.startswith(StoreName.POSTGRESQL) for name in into):
@@ -267,10 +268,11 @@ def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[Recovery
 
 
 class RecoveryRun:
-    """The stages of an approved recovery: `restore` for each of `sources` in turn, then `finish`.
+    """Runs an approved recovery. Call `restore` for each of `sources` in turn, and then `finish`.
 
     Attributes:
-        sources: PostgreSQL is first, because a lake that is restored in place follows its catalog.
+        sources: The servers and buckets to restore. PostgreSQL comes first, because its Iceberg catalog says which
+            files the S3 bucket needs.
     """
 
     def __init__(self, pairs: Sequence[tuple[StoreBackups, str]], plan: RecoveryPlan, approved_by: str) -> None:
@@ -339,7 +341,11 @@ class RecoveryRun:
             raise errors.HeldError("recover", source, cause, "Repeat the recovery, or recover only this store.")
 
     def finish(self, actor: str, erase_again: return_to_service.EraseAgain) -> RecoveryOutcome:
-        """Reconcile and back up the configured stores if they were restored, and say what remains to be done."""
+        """Finish the recovery, and return its outcome, including any steps that remain for the operator.
+
+        If the configured servers were restored and are running, Tiering's metadata is corrected and new backups are
+        taken.
+        """
         results = [self._recovered[source] for source in self._chosen]
         outcome = _finish_recovery(results, self._live, actor, erase_again)
         if outcome.reconciled is None and any(map(self._has_restored_indexes, self._chosen)):
@@ -356,14 +362,14 @@ class RecoveryRun:
 def open_recovery(
     sources: Sequence[StoreBackups], into: Mapping[str, str], plan: RecoveryPlan, approved_by: str, actor: str
 ) -> Iterator[RecoveryRun]:
-    """Lock out other recoveries, check the destinations again, and yield the `RecoveryRun`.
+    """Begin an approved recovery: lock out other recoveries, check the destinations again, and yield the run.
 
-    If the destinations are the configured stores, Tiering's cleanup is paused first.
+    If the destinations are the configured servers, Tiering's cleanup job is paused first.
 
     Raises:
-        LeaseHeld: another recovery is running. Nothing was written.
-        HeldError: a destination is not empty, and either there is no approval or it was empty when the plan was made.
-            Or it cannot be replaced now. Nothing was written.
+        LeaseHeld: Another recovery is running. Nothing was written.
+        HeldError: A destination contains data whose replacement was not approved, or cannot be replaced now. Nothing
+            was written.
     """
     pairs = _pair_with_destinations(sources, into, plan.timeline)
     steps = {(step.store, step.source): step for step in plan.steps}
@@ -403,7 +409,7 @@ def _finish_recovery(
     actor: str,
     erase_again: return_to_service.EraseAgain,
 ) -> RecoveryOutcome:
-    """Reconcile the configured stores if all are restored and running; otherwise say what remains to be done."""
+    """Correct Tiering's metadata if all configured servers are restored and running, or say what to do next."""
     live_stores = live.stores if live else frozenset()
     is_braked = not live_stores.isdisjoint(return_to_service.RECONCILED_STORES)
     if live is None or not live_stores or not live.is_running or not all(result.is_good for result in results):

@@ -26,7 +26,10 @@ from tiering.recovery.stores.queries import BadProbe, QueryAnswer
 from tiering.stores.ledger.lake_catalog import read_table_pointers
 
 LAG_BEATS = 2
-"""How many heartbeats a restore may end before its target: one is being written, and one is being archived."""
+"""How many of the last once-a-second heartbeat records a restore may lack and still count as complete.
+
+At any moment, one heartbeat may still be being written, and another being archived.
+"""
 
 LOST_OBJECT_CODES = ("lost_table", "lost_role", "lost_grant", "missing_extension")
 """The defects of a restore that can make a server reject a correct query."""
@@ -35,14 +38,15 @@ Intervals = Sequence[tuple[datetime, datetime]]
 
 
 class RestoredPoint:
-    """The temporary servers that a drill has restored to one point in time. Problems are recorded as defects.
+    """The temporary servers that a disaster recovery test has restored to one point in time.
 
-    Drills also restore older points, because a working latest point says nothing about the rest of the recovery window.
+    Problems are recorded as defects of the test. Older points in time are tested too, because a working restore to the
+    latest time says nothing about earlier times.
 
     Attributes:
-        copies: the restored stores, by source.
-        chains: the heartbeats of each verified source that has any.
-        common: the newest heartbeat that all of them share, after `compare`.
+        copies: The restored servers, keyed by source name, such as `postgresql/main`.
+        chains: The heartbeat records that were read from each verified server.
+        common: The newest heartbeat that all servers share. It is set by `compare`.
     """
 
     def __init__(self, run: DrillRun, point: RecoveryPoint) -> None:
@@ -80,7 +84,7 @@ class RestoredPoint:
         return self.copies.get(backups.subject)
 
     def verify(self, source: str) -> None:
-        """Verify a restored source with its own checks, the baseline and its heartbeats."""
+        """Check a restored server's consistency, compare its schema with production's, and check for lost writes."""
         run = self._run
         backups = self._backups[source]
         copy = self.copies[source]
@@ -112,9 +116,10 @@ class RestoredPoint:
                     self._record_restored_until(copy, verdict.last.at)
 
     def compare(self, latest: RestoredPoint, windows: Sequence[Window] = ()) -> Beat | None:
-        """Compare the sources' heartbeats with the target time, with each other, and with the latest restore.
+        """Check that all servers were restored exactly to the target time, by comparing their heartbeat records.
 
-        Return the newest heartbeat that all sources share.
+        The heartbeats must also agree with those of the restore to the latest time. Return the newest heartbeat that
+        all servers share.
         """
         run = self._run
         chains = dict(sorted(self.chains.items()))
@@ -156,7 +161,7 @@ class RestoredPoint:
                 _run_and_record_probe(self._run, platform, probe, self._point.pick)
 
     def find_outdated_lake(self) -> RestoredStore | None:
-        """Return the restored lake if the restored PostgreSQL has Iceberg commits from after the lake's backup."""
+        """Return the restored S3 buckets if they are older than the restored Iceberg catalog needs, or else None."""
         by_store = {copy.store: copy for copy in self.copies.values()}
         lake = by_store.get(StoreName.LAKE)
         postgres = by_store.get(StoreName.POSTGRESQL)
@@ -169,7 +174,7 @@ class RestoredPoint:
         return None
 
     def _read_baselines(self) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
-        """Return the baselines before and after this point, which are read once."""
+        """Return the saved descriptions of production from before and after this point in time (cached)."""
         run = self._run
         at = self._point.at
         with self._lock:
@@ -185,7 +190,10 @@ class RestoredPoint:
             return self._baselines
 
     def _record_restored_until(self, copy: RestoredStore, at: datetime) -> None:
-        """Record up to when a store was restored, for the RPO. Of several sources, the one furthest behind counts."""
+        """Record up to which time a system's data was restored, to measure the RPO.
+
+        If the system has several servers, the earliest time counts.
+        """
         if self._is_latest:
             with self._run.lock:
                 self._run.reached[copy.store] = min(self._run.reached.get(copy.store, at), at)
@@ -230,9 +238,10 @@ def _verify_target(
     at: datetime,
     discarded: Mapping[str, Intervals],
 ) -> None:
-    """Check that each store was restored exactly to the target: nothing after it, and nothing missing before it.
+    """Check that each server was restored exactly to the time `at`, with no later writes and no missing writes.
 
-    The expected heartbeats are those of the store that reaches furthest, except in the times that were `discarded`.
+    A server must have the same heartbeat records as the server that reaches furthest, except in the periods that an
+    earlier recovery `discarded`.
     """
     all_beats = {beat for beats in chains.values() for beat in beats}
     for source, beats in chains.items():
@@ -284,10 +293,10 @@ def _run_and_record_probe(run: DrillRun, platform: RestoredPlatform, probe: Prob
 
 
 def _check_probe_answer(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime, pick: Pick) -> str:
-    """Check a test query's row count on the stores restored to `at`, and return a summary for the report.
+    """Check that a recovery test's query found enough rows on the restored servers; return a summary for the report.
 
     Raises:
-        VerificationError: it has fewer rows than `min_rows`, and fewer than the primary had.
+        VerificationError: The query found fewer rows than `min_rows`, and fewer than it found on production.
     """
     query = probe.query
     rows = plural(answer.rows, "row")

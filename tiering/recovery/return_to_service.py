@@ -1,6 +1,7 @@
-"""Put restored stores back into service: pause the lifecycle, start PostgreSQL, reconcile, and reset the heartbeat.
+"""The steps that put restored databases back into service.
 
-Only destinations that are the configured stores are live. A restore to any other place touches no live store.
+These steps pause Tiering's cleanup, start PostgreSQL, correct Tiering's metadata, and restart the heartbeat records.
+They only apply if a restore's destination is one of the configured servers or buckets, which this module calls "live".
 """
 
 from __future__ import annotations
@@ -35,20 +36,23 @@ from tiering.stores.redis.urls import parse_redis_url
 log = logging.getLogger(__name__)
 
 EraseAgain = Callable[..., list[str]]
-"""`erasure.api.reapply_erasures`, which this package may not import."""
+"""The type of a function that erases personal data again after a restore has brought it back.
+
+The caller passes `erasure.api.reapply_erasures`, which this package may not import.
+"""
 
 RECONCILED_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.LAKE)
 
 
 @dataclass(frozen=True)
 class LiveDestinations:
-    """Describes which of a recovery's destinations are the stores that this installation is configured to use.
+    """Describes which of a recovery's destinations are the servers and buckets that this installation uses.
 
     Attributes:
-        stack: the directory of the embedded stack whose PostgreSQL is restored, if the recovery can start that server.
-        is_waiting: PostgreSQL is restored to a directory that the operator has to start, so no reconcile can run yet.
-        has_dump: a logical backup is restored into a configured database, which is empty until then.
-        is_postgres_down: the configured PostgreSQL does not answer, and the recovery will not start it.
+        stack: The data directory of the embedded servers, if the recovery itself can start the restored PostgreSQL.
+        is_waiting: Whether the operator still has to start PostgreSQL on the restored directory.
+        has_dump: Whether a pg_dump backup is being restored into a configured database, which is empty until then.
+        is_postgres_down: Whether the configured PostgreSQL is not answering, and will not be started by the recovery.
     """
 
     settings: Settings
@@ -60,13 +64,13 @@ class LiveDestinations:
 
     @property
     def is_running(self) -> bool:
-        """Whether the stores can be reconciled as soon as they are restored."""
+        """Whether PostgreSQL will run right after the restore, so that Tiering's metadata can be corrected."""
         return not self.is_waiting and not self.is_postgres_down
 
     def pause_lifecycle(self, reason: str) -> None:
-        """Hold back the sweep and expiry before a live store is overwritten.
+        """Pause Tiering's cleanup job and the expiry of rows, before a configured database or bucket is overwritten.
 
-        If the lake bucket is unreachable, the high-water marks reveal the restore later.
+        The pause is recorded in the S3 bucket. If that bucket is unreachable, Tiering still detects the restore later.
         """
         if self.stores & set(RECONCILED_STORES):
             try:
@@ -90,7 +94,7 @@ class LiveDestinations:
 
 
 def start_postgres(directory: Path) -> None:
-    """Start the PostgreSQL of a stack on its restored data directory. Its replicas are copied again."""
+    """Start the embedded PostgreSQL on its restored data directory, and recreate its replicas from it."""
     stack = Stack(directory, {"postgres"})
     adopt_postgres(stack, directory / "postgres")
     stack.restart("postgres")
@@ -157,10 +161,12 @@ def open_configured_stores(settings: Settings) -> Iterator[Stores]:
 
 
 def take_over_for_dump(stores: Stores, actor: str) -> None:
-    """Make a database that was recovered from a dump the owner of the stores, and require a reconcile.
+    """Register a database that was restored from pg_dump as the owner of the S3 buckets and the MongoDB data.
+
+    Moves stay paused until `tiering reconcile` has run.
 
     Raises:
-        NotOwner: the previous owner may still be in use, so a person must decide.
+        NotOwner: The previous owner may still be in use, so a person must decide.
     """
     survey = stores.ownership.survey(stores.ownership.holders, [LAKE])
     if survey.refusal:
@@ -171,9 +177,9 @@ def take_over_for_dump(stores: Stores, actor: str) -> None:
 
 
 def reinstall_tables(stores: Stores) -> Iterator[str]:
-    """Reinstall the tiered tables after a logical restore, and yield a note for each failure.
+    """Run `tiering install` again for each managed table after a pg_dump restore; yield a note for each failure.
 
-    This updates the ledger and the live views with the tables' new OIDs and attribute numbers.
+    This updates Tiering's metadata and views with the tables' new OIDs and attribute numbers.
     """
     from tiering.lifecycle import install_dataset  # deferred, as the reconcile is
 
@@ -209,10 +215,12 @@ def reconcile_restored(stores: Stores, now: datetime, actor: str, erase_again: E
 
 
 def start_new_chain(stores: Stores) -> None:
-    """Start a new heartbeat chain, because a restored store lacks the end of the old one and would fail its drills.
+    """Start a new hash chain of heartbeat records after a restore.
+
+    A restored database lacks the end of the old chain, which would make later recovery tests fail.
 
     Raises:
-        LeaseHeld: the heartbeat service is running.
+        LeaseHeld: The heartbeat service is running.
     """
     ledgers = open_beat_ledgers(stores)
 

@@ -23,13 +23,14 @@ _stage_defects: ContextVar[list[Defect] | None] = ContextVar("defects of the run
 
 @dataclass(frozen=True)
 class DrillKit:
-    """The inputs of a drill.
+    """The inputs of a disaster recovery test: the backups, the RTO and RPO targets, and the backup schedules.
 
     Attributes:
-        cadence: the backup interval of each store, according to the policy.
-        unarchived: the stores that could have PITR, but that the policy backs up without their WAL or oplog.
-        await_baseline: returns when the primary's current baseline is in the vault, or cannot be saved.
-        recount: runs the probes with `min_rows` on the primary, if it is reachable, and saves a baseline with the rows.
+        cadence: The interval between scheduled backups of each system.
+        unarchived: The databases that support point-in-time recovery, but whose WAL or oplog is not archived.
+        await_baseline: A function that waits until production's current description has been saved, or saving has
+            failed.
+        recount: A function that runs the test queries on production, if it is reachable, and saves their row counts.
     """
 
     vault: Vault
@@ -43,7 +44,7 @@ class DrillKit:
 
 @dataclass(kw_only=True)
 class DrillFindings:
-    """The phases, defects and notes of a drill. Thread-safe."""
+    """The timings, defects and notes that a disaster recovery test has collected so far. Thread-safe."""
 
     began: float = field(default_factory=time.monotonic)
     phases: list[Phase] = field(default_factory=list)
@@ -66,7 +67,7 @@ class DrillFindings:
 
     @contextmanager
     def stage(self) -> Iterator[list[Defect]]:
-        """Yield the list of the defects that this thread records in the block. Other stages may run meanwhile."""
+        """Yield a list that collects the defects that this thread records during the `with` block."""
         defects: list[Defect] = []
         token = _stage_defects.set(defects)
         try:
@@ -76,7 +77,10 @@ class DrillFindings:
 
     @contextmanager
     def phase(self, name: str, subject: str = "", code: str = "") -> Iterator[None]:
-        """Time a phase. A TieringError in it is suppressed and recorded as a defect, with `code` if that is given."""
+        """Time one phase of a recovery test, and record any TieringError in it as a defect instead of raising it.
+
+        `code` overrides the defect code that would be derived from the error.
+        """
         began = self.elapsed()
         try:
             yield
@@ -95,16 +99,18 @@ class DrillFindings:
 
 @dataclass
 class DrillRun(DrillFindings):
-    """The state of one recovery drill.
+    """The state of one running disaster recovery test (a drill).
 
     Attributes:
-        incident_at: the RTO is measured from this time.
-        loss_until: the RPO is measured back from this time: the incident, or the corruption before it.
-        answered: for each component, when its last probe succeeded (seconds since the start), and the results.
-        failed: the components with a failed probe.
-        reached: the time up to which each store's data was restored.
-        ends: the end of each source's recovery window, if that is the only time that it is restored to.
-        has_platform: the drill includes the application's own server, which was restored up to `platform_reached_at`.
+        incident_at: The time of the simulated incident, from which the RTO is measured.
+        loss_until: The time from which the RPO is measured backwards: the incident, or the data corruption before it.
+        answered: For each application component, the seconds until its last test query succeeded, and the query
+            results.
+        failed: The components for which a test query failed.
+        reached: The time up to which each system's data was restored.
+        ends: For each server without a WAL or oplog archive, the only time to which it is restored.
+        has_platform: Whether the test includes TradingAgents-CN's own MongoDB, which was restored up to
+            `platform_reached_at`.
     """
 
     kit: DrillKit

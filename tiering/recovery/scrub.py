@@ -1,7 +1,7 @@
-"""Run the scrub, which checks the lake's files on S3, records the results, and repairs damaged files.
+"""`tiering scrub`, which checks the Parquet files on S3 for damage, records the results, and repairs them.
 
-It applies the same check as `fsck`, within a budget of bytes. Every run compares all current files with the bucket's
-listing, and reads the files that were verified longest ago.
+It applies the same check as `tiering fsck`, but reads only a limited number of bytes per run. Every run compares all
+current files with the bucket's listing, and downloads the files that were verified longest ago.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from tiering.stores.progress import Progress as LoggedProgress
 READERS_MIN = 4
 """The minimum number of reader threads, even with fewer cores, because readers mostly wait for the network."""
 READERS_MAX = 32
-"""The size of the S3 client's connection pool."""
+"""The maximum number of threads that read files during a scrub. It equals the S3 client's connection pool size."""
 NO_COPY = "Run `tiering reconcile`: it rebuilds the object's rows from other copies, or reports them as lost."
 
 Progress = Callable[[str, int, int], None]
-"""Called with (dataset, done, total)."""
+"""A progress callback, which receives the dataset's name, the number of files checked, and their total number."""
 
 
 def run_scrub(
@@ -48,13 +48,14 @@ def run_scrub(
     dry_run: bool = False,
     progress: Progress = lambda *_: None,
 ) -> ScrubReport:
-    """Check the objects of the lake, of a dataset and its children, or at one location; repair them if possible.
+    """Check the Parquet files on S3 for damage, and repair them if an intact copy exists.
 
-    An interrupted scrub keeps its progress. A dry run neither records nor repairs.
+    `dataset` limits the check to one dataset and its child tables, and `location` to one file. An interrupted run keeps
+    its progress. A dry run neither records results nor repairs files.
 
     Raises:
-        BadArgument: the budget is not positive, the dataset is unknown, or no live object has this location.
-        NotReconciled: the stores diverge after a restore or failover, so a missing object need not be damage.
+        BadArgument: The budget is not positive, the dataset is unknown, or no current file has this location.
+        NotReconciled: A restore or failover has not been reconciled yet, so a missing file may not mean damage.
     """
     # Unlike `<= 0`, this also refuses NaN.
     if not budget_gib > 0:

@@ -1,4 +1,4 @@
-"""Decisions of a drill and the format of its report, without I/O."""
+"""The logic of recovery tests and recoveries that needs no I/O: what to restore, and how to format reports."""
 
 from lazy_loader import attach_stub
 

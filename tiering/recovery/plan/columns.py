@@ -1,4 +1,4 @@
-"""Rebuild a table's column history from its Parquet footers, when Tiering's records were created after the files."""
+"""Rebuild a table's column history from its Parquet files, after Tiering's metadata about them was lost."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from tiering.recovery.plan.reconcile import LakeObject
 def columns_from_footers(
     dataset: str, objects: Sequence[LakeObject], hot_columns: Sequence[tuple[int, str, str]], defaulted: Collection[str]
 ) -> list[LakeColumn]:
-    """Match the table's columns by name to the field IDs in the newest Parquet files.
+    """Match a PostgreSQL table's columns by name to the field IDs in its Parquet files, and return all columns.
 
     Fields without a matching column are returned as dropped columns.
 
     Args:
-        dataset: the dataset's name, for errors.
-        objects: the files that have a description.
-        hot_columns: (attnum, name, type) of each column of the new hot table.
-        defaulted: the columns with a default or NOT NULL. Their values are unknown in the files that lack them.
+        dataset: The dataset's name, for error messages.
+        objects: The Parquet files whose footers describe their columns.
+        hot_columns: The (attnum, name, type) of each column of the application's table.
+        defaulted: The columns that have a default or are NOT NULL. Their values are unknown in files that lack them.
 
     Raises:
-        SchemaMismatch: a column could be a new one, or a dropped one under another name.
+        SchemaMismatch: It is unclear whether a column is new, or is an old column that was renamed.
     """
     attnums = {name: attnum for attnum, name, _ in hot_columns}
     by_id: dict[int, LakeColumn] = {}

@@ -1,8 +1,8 @@
-"""Choose what a recovery restores after an incident, and where to.
+"""Choose which systems a recovery restores after an incident, and where it restores them to.
 
-Files and PostgreSQL go to new directories, so they replace nothing. MongoDB and Redis need a running server and go to
-the configured one: after an outage only if that is empty, because its data is newer than any backup. The lake is
-repaired in place, and only if it is lost.
+Files and PostgreSQL are restored to new directories, so they replace nothing. MongoDB and Redis need a running server,
+and are restored to the configured server. After an outage, that happens only if the server is empty, because its data
+is newer than any backup. The S3 buckets are repaired in place, and only if they have lost their data.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ STOP_WRITERS = "stop the applications and `tiering heartbeat` before you approve
 
 
 class SourceHealth(StrEnum):
-    """The condition of the configured server, bucket or directory of a source."""
+    """Whether a configured server, bucket or directory is reachable and has data."""
 
     IN_SERVICE = "the store responds and has data"
     EMPTY = "the store has no data"
@@ -55,18 +55,18 @@ def choose_destinations(
     into: Mapping[str, str],
     directory: str,
 ) -> Destinations:
-    """Choose the sources to restore and their destinations.
+    """Choose which servers, buckets and directories to restore after an incident, and a destination for each.
 
     Args:
-        statuses: the sources that have backups.
-        incident: what has happened.
-        recovery: whether the policy recovers all stores after this incident, or only those that failed.
-        stores: restore these, whatever their condition. With `into`, they replace the choice by incident.
-        into: the destinations that the operator has chosen.
-        directory: the parent of the new directories.
+        statuses: The current condition of everything that has backups.
+        incident: The kind of incident.
+        recovery: Whether the policy restores all systems after this kind of incident, or only those that failed.
+        stores: Systems to restore whatever their condition. If this or `into` is given, nothing else is restored.
+        into: The destinations that the operator has chosen.
+        directory: The directory in which to create new data directories.
 
     Raises:
-        BadArgument: one of `stores` has no backups or no usable destination, or no failed store has one.
+        BadArgument: One of `stores` has no backups or no usable destination, or no failed system has a destination.
     """
     backed_up_stores = {status.store for status in statuses}
     if unknown := [store for store in stores if store not in backed_up_stores]:
@@ -113,5 +113,8 @@ def choose_destinations(
 
 
 def _is_rolled_back(store: StoreName, incident: Incident) -> bool:
-    """Return whether an incident calls for replacing a healthy server. The lake's objects never change."""
+    """Return whether a system must be restored even though it is running, because the incident is a data corruption.
+
+    The S3 buckets are never rolled back, because their objects do not change.
+    """
     return incident is Incident.DATA_CORRUPTION and store is not StoreName.LAKE

@@ -1,4 +1,4 @@
-"""Plan a drill: which stores to restore for an incident, to which recovery points, and which probes to run."""
+"""Plan a disaster recovery test (a drill): which systems to restore, to which times, and which queries to run."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ def scope_of(
     seed: int,
     absent: frozenset[StoreName] = frozenset(),
 ) -> Scope:
-    """Choose the components and stores to recover. `absent` are stores that this platform does not have.
+    """Choose which application components and which databases a disaster recovery test restores.
 
-    A full recovery covers the tier and every store that its components use. A partial one covers one store and the
-    components that use it: after an outage, the failed store (chosen by `seed`); after a degradation, a separate copy
-    of the tier's busiest store to read from. Other stores that those components use are restored as stand-ins.
+    A full recovery covers the whole recovery group and every system that its components use. A partial recovery covers
+    one system and the components that use it. After an outage, that is a system chosen pseudo-randomly by `seed`. After
+    a slowdown, it is a read copy of the group's busiest system. The other systems that those components use are
+    restored too, to stand in for the servers that are still up.
+
+    `absent` lists the systems that this installation does not have.
     """
     probes = [probe for probe in objective.probes if not probe.stores & absent]
     used_stores = {store for probe in probes for store in probe.stores}
@@ -46,9 +49,10 @@ def scope_of(
 
 
 def choose_rpo_stores(scope: Scope, component: str) -> tuple[frozenset[StoreName], str]:
-    """Return the stores whose data loss determines a component's RPO, and a description if they are borrowed.
+    """Return the systems whose data loss determines an application component's RPO, and a label for the report.
 
-    A component that uses only Redis or the configuration borrows the RPO of the databases that failed.
+    A component that uses only Redis or the configuration gets the RPO of the databases that failed. The label names
+    these databases, and is "" for all other components.
     """
     stores = frozenset(store for probe in scope.probes if probe.component == component for store in probe.stores)
     if own_stores := stores - {StoreName.CONFIGURATION, StoreName.REDIS}:
@@ -66,14 +70,15 @@ def _components(probes: Sequence[Probe]) -> tuple[str, ...]:
 
 
 def key_of_query(query: ProbeQuery) -> str:
-    """Return a hash that identifies a test query in baselines, so that an edited query is counted afresh."""
+    """Return a hash that identifies a recovery test's query, so that its saved row count is dropped if it is edited."""
     return hashlib.sha256(f"{query.store} {query.database} {query.rows_min} {query.text}".encode()).hexdigest()[:16]
 
 
 def rows_expected(counts: Sequence[Mapping[str, int]], key: str) -> int | None:
-    """Return a query's lowest row count in the baselines around a recovery target, or None if none recorded it.
+    """Return how many rows a test query must find in a restore, or None if its rows were never counted.
 
-    A count that changed between two baselines did so at an unknown time, possibly after the target.
+    `counts` are the row counts that were saved on production around the restored time. The lowest count is used,
+    because it is unknown when the count changed.
     """
     return min((rows[key] for rows in counts if key in rows), default=None)
 
@@ -82,9 +87,10 @@ def rows_expected(counts: Sequence[Mapping[str, int]], key: str) -> int | None:
 
 
 def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, ...]:
-    """Choose the latest, a random and the oldest time to which every store can be restored.
+    """Choose the times that a recovery test restores: the latest, the oldest and a random one that all systems cover.
 
-    A store without PITR uses its last snapshot before the target, so it only limits how early the target can be.
+    A system without point-in-time recovery uses its last backup before each time, so it only limits how early the time
+    can be.
     """
     pitr_windows = [window for window in windows if not window.moments] or list(windows)
     if not pitr_windows:
@@ -140,9 +146,10 @@ def earliest_common_time(windows: Sequence[Window]) -> datetime:
 
 
 def choose_search_window(windows: Sequence[Window]) -> Window | None:
-    """Choose the store to search for a corruption: one with PITR, preferably PostgreSQL.
+    """Choose the database in which to search for the start of a data corruption, and return its restorable period.
 
-    The user's check is a PostgreSQL query, and PostgreSQL restores are the fastest.
+    The database must support point-in-time recovery. PostgreSQL is preferred, because the user's check is a PostgreSQL
+    query, and its restores are the fastest.
     """
     pitr_windows = [window for window in windows if not window.moments]
     return min(pitr_windows, key=lambda window: window.store is not StoreName.POSTGRESQL, default=None)
@@ -159,7 +166,7 @@ def next_candidate(count: int, verdicts: Mapping[int, bool]) -> int | None:
 
 
 def last_good_index(verdicts: Mapping[int, bool]) -> int | None:
-    """Return the last good candidate of a finished search; None if even the oldest is bad."""
+    """Return the index of the last uncorrupted point in time that a search found, or None if all were corrupt."""
     return max((index for index, is_good in verdicts.items() if is_good), default=None)
 
 

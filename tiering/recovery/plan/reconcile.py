@@ -1,7 +1,7 @@
 """Identify the files and tables found after a restore, and choose which Parquet file holds the current data.
 
-A unit is one time range of a dataset. Reconciliation uses these functions to map object keys and table names to units,
-and to rank the files of a unit.
+Tiering moves rows in time ranges, which the code calls units. `tiering reconcile` uses these functions to work out
+which time range an S3 key or a table name belongs to, and which file of a time range is the newest.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ _KEY = re.compile(rf"lake/[^/]+/year=\d+/(?:month=\d\d/)?{_SLUG}-g(\d+)-([0-9a-f
 
 @dataclass(frozen=True, slots=True)
 class LakeObject:
-    """A Parquet file in the lake bucket that holds one unit (a time range of a dataset).
+    """A Parquet file on S3 that holds the rows of one time range (a unit).
 
     Attributes:
-        is_unknown: it was written in a history that the ledger does not have.
-        move_id, row_count, columns: from its footer; 0 or empty while that has not been read.
+        is_unknown: Whether Tiering's metadata has no record of the file, for example because the metadata was restored
+            to an earlier time.
+        move_id, row_count, columns: Values from the file's footer. They are 0 or empty until the footer has been read.
     """
 
     unit: Unit
@@ -39,7 +40,7 @@ class LakeObject:
 
     @property
     def rank(self) -> tuple[int, int, int]:
-        """A sort key that is greater for a later version of the unit's file.
+        """A sort key that orders the Parquet files of one time range from the oldest version to the newest.
 
         It relies on move IDs never being reused, and on an erasure only removing rows from a file.
         """
@@ -47,24 +48,24 @@ class LakeObject:
 
 
 def unit_of_key(dataset: Dataset, key: str) -> Unit | None:
-    """Parse the unit from a Parquet file's key; return None for a compacted or unrecognized file.
+    """Work out from a Parquet file's S3 key which time range it holds; return None for a compacted or unknown file.
 
-    The key gives only the unit's start, so its length comes from the policy.
+    The key gives only the start of the range, so the length comes from the policy.
     """
     match = _KEY.fullmatch(key)
     return _parse_unit(dataset, match[1], int(match[2])) if match else None
 
 
 def key_matches_hash(key: str, sha256: str) -> bool:
-    """Return whether a unit's object has the hash that its key contains."""
+    """Return whether a Parquet file's SHA-256 matches the abbreviated hash in its S3 key."""
     match = _KEY.fullmatch(key)
     return match is not None and sha256.startswith(match[3])
 
 
 def parse_hot_trash(dataset: Dataset, table: str, kind: str = "hot") -> tuple[int, Unit] | None:
-    """Parse the move ID and unit from the name of a `tier_trash` table in the hot database.
+    """Parse the move ID and the time range from the name of an old table that is kept for undo in `tier_trash`.
 
-    Return None if the table belongs to another dataset or is of another `kind`.
+    Return None if the table belongs to another dataset, or if its name does not end in `kind`.
     """
     if short_match := re.fullmatch(rf"tier_trash\.{re.escape(dataset.name)}_({SHORT_TAG})_{kind}", table):
         begin, move_id = read_short_tag(short_match[1])
@@ -83,12 +84,14 @@ def _parse_unit(dataset: Dataset, slug: str, generation: int) -> Unit | None:
 
 
 def successor_objects(objects: Iterable[LakeObject], unit: Unit | None, current: LakeObject | None) -> list[LakeObject]:
-    """List a unit's files that are unknown to the ledger and newer than its recorded copy, latest first.
+    """List the Parquet files of a time range that are newer than the version in Tiering's metadata, newest first.
+
+    Only files that the metadata has no record of are considered.
 
     Args:
-        objects: all of the unit's objects.
-        unit: as the ledger has it, or None.
-        current: its object, if it is cold and the object exists.
+        objects: All Parquet files of the time range.
+        unit: The time range and its version number as the metadata records them, or None if it has no record.
+        current: The file that the metadata points to, if the rows are on S3 and that file exists.
     """
     candidates = [
         file for file in objects if file.is_unknown and (unit is None or file.unit.generation >= unit.generation)
@@ -97,12 +100,12 @@ def successor_objects(objects: Iterable[LakeObject], unit: Unit | None, current:
 
 
 def latest_first(objects: Iterable[LakeObject]) -> list[LakeObject]:
-    """Sort a unit's objects from the latest to the earliest."""
+    """Sort the Parquet files of one time range from the newest version to the oldest."""
     return sorted(objects, key=lambda file: file.rank, reverse=True)
 
 
 def last_rewrite(rewrites: Mapping[str, str | None], key: str) -> str:
-    """Follow an object through the erasures that rewrote it, and return the key of the last file."""
+    """Return the S3 key that a Parquet file has after all the erasures of personal data that rewrote it."""
     for _ in rewrites:  # bounded, in case the records form a cycle
         if not (next_key := rewrites.get(key)):
             break
@@ -111,11 +114,10 @@ def last_rewrite(rewrites: Mapping[str, str | None], key: str) -> str:
 
 
 def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, int]) -> str | None:
-    """Return the name of a column whose field ID in a file denotes another column in the ledger, or None.
+    """Return a column whose field ID in a Parquet file means a different column in Tiering's metadata, or None.
 
-    A reader would mix up the two columns' values.
-
-    That happens when a new ledger numbers the columns of a table from which one had been dropped.
+    A reader would mix up the two columns' values. This happens if the metadata was created anew for a table from which
+    a column had been dropped.
     """
     names = {number: name for name, number in in_ledger.items()}
     for number, name in in_file.items():
@@ -126,6 +128,6 @@ def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, i
 
 
 def is_past_retention(dataset: Dataset, unit: Unit, now: datetime) -> bool:
-    """Return whether a unit's retention period has ended, so that its absence is an expiry and not a loss."""
+    """Return whether a time range's retention period has ended, so that missing rows count as expired, not lost."""
     ends = due_time(unit.end, dataset.policy.retention) if dataset.policy.retention else None
     return ends is not None and ends <= now

@@ -90,7 +90,7 @@ ACTIONS = {
     "switch_refused": "Grant the privilege, or meet the precondition, that the defect describes.",
     "failover_failed": "The defect shows the step at which a real failover would have stopped.",
 }
-"""The next action for each defect code."""
+"""Maps each kind of defect that a recovery test can find to the advice that its report gives."""
 
 _ANY_RPO = "back up, or archive WAL or oplog, more often."
 _PLATFORM_RPO = (
@@ -101,20 +101,20 @@ _ANY_ACTION = "Read the defect's description and the run's log."
 
 
 def title_of(report: DrillReport) -> str:
-    """Return the result in one line."""
+    """Return a one-line title that says which recovery test ran, and whether it passed."""
     result = "passed" if report.passed else "FAILED"
     return f"Drill {f'tier {report.tier}, ' if report.tier else ''}{report.incident}: {result}"
 
 
 def describe_incident(report: DrillReport) -> str:
-    """State the time of the incident, and what it means for the measurements."""
+    """Return a sentence that gives the time of a recovery test's simulated incident, for the test's report."""
     style = TimeStyle.MICROSECOND if report.incident_at.microsecond else TimeStyle.SECOND
     holder = "replicas" if report.incident == RegionIncident.REGION_OUTAGE else "vault"
     return f"Incident at {format_time(report.incident_at, style)}: only what the {holder} held then counts."
 
 
 def summarize_drill(report: DrillReport) -> str:
-    """Return the result in a few lines of plain text, for notifications."""
+    """Summarize a disaster recovery test's result in a few lines of plain text, for notifications."""
     lines = [title_of(report), describe_incident(report)]
     lines += [
         f"{measured.component}: {_status_label(measured, report)}; "
@@ -170,7 +170,7 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
 
 
 def actions_of(report: DrillReport) -> list[str]:
-    """List the next actions, without duplicates."""
+    """List what the operator should do about the problems that a recovery test found, without duplicates."""
     actions = [ACTIONS.get(defect.code, _ANY_ACTION) for defect in report.defects]
     for measured in report.measured:
         if measured.rto is not None and measured.rto > measured.rto_objective:
@@ -215,7 +215,7 @@ def _to_json_value(value: Any) -> Any:
 
 
 def _is_untested(measured: Measured, report: DrillReport) -> bool:
-    """Return whether a component failed only because a probe of it is wrong."""
+    """Return whether a component failed the recovery test only because one of its test queries is invalid."""
     is_only_fault = all(defect.code == BAD_PROBE for defect in report.defects)
     return is_only_fault and any(defect.subject.startswith(f"{measured.component}: ") for defect in report.defects)
 

@@ -1,4 +1,4 @@
-"""Choose which lake objects to read in a scrub, the scheduled check of the files on S3."""
+"""Choose which Parquet files the scheduled integrity check of the files on S3 (the scrub) reads."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from tiering.model import StorageClass
 
 ARCHIVE_CLASSES = (StorageClass.GLACIER_IR, StorageClass.DEEP_ARCHIVE)
-"""Reading these costs a retrieval fee or takes hours, so only their presence and size are checked."""
+"""The S3 storage classes that are slow or expensive to read. Only the presence and size of their files is checked."""
 
 
 def count_within_budget(sizes: Sequence[int], budget_bytes: float) -> int:
-    """Return how many objects from the front of a queue fit the budget.
+    """Return how many of the first files in `sizes` can be read without exceeding `budget_bytes`.
 
-    The first is always read: an object larger than the budget would otherwise block all those behind it.
+    The first file always counts, because a file larger than the budget would otherwise block all files after it.
     """
     total_bytes = 0
     for count, size in enumerate(sizes):

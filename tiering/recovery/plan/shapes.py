@@ -24,14 +24,15 @@ CODES = {
     "index": "lost_index",
     "ttl": "ttl_deletion",
 }
-"""The defect code for a missing object, by the first word of its name."""
+"""Maps each kind of schema object to the defect code that is reported if a restored server lacks such an object."""
 
 
 def compare_schemas(subject: str, before: Shape, after: Shape | None, restored: Shape) -> tuple[Defect, ...]:
-    """List the objects that are missing or different on a restored server.
+    """List the schema objects that a restored server lacks, or that differ from production's.
 
-    Only objects that were the same before and after the recovery target are required, because the others changed at an
-    unknown time. A TTL index that the primary did not have is also a defect.
+    `before` and `after` are production's schema from before and after the restored time. Only objects that are the same
+    in both are required, because the others changed at an unknown time. A TTL index that production did not have is
+    also a defect.
     """
     defects = []
     for item, description in before.items():

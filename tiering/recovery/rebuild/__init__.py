@@ -1,5 +1,5 @@
-"""`tiering rebuild`: from the backup location and its key to a working embedded installation.
+"""`tiering rebuild`, which recreates a whole installation on embedded servers from only the backups and their key.
 
-Read `run` first. `survey` inspects the backups and this machine, `plan` decides what is restored to which point, and
-`configuration` restores the policy file, `.env` and the logins.
+Read `run.py` first. `survey.py` inspects the backups and this machine, `plan.py` decides what is restored to which
+time, and `configuration.py` restores the policy file, `.env` and the passwords.
 """

@@ -34,18 +34,18 @@ APP_DATA = "TIERING_APP_DATA_DIR"
 POLICIES = "deployments/policies.yaml"
 FALLBACK_DIR = Path("deployments/elsewhere")
 LOCAL_PATHS = ("SCRATCH_DIR", "JOURNAL_DIR", "MONITOR_FILE", "REGIONS_DIR", "STACK_DIR", "SERVERS_DIR")
-"""Settings that are kept only if this machine has their path."""
+"""The path settings of the old `.env` that a rebuild keeps only if the path is usable on this machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class SavedConfiguration:
-    """The configuration of the lost installation, as read from its backups.
+    """The configuration of a lost installation, as read from its backups.
 
     Attributes:
-        files: its own files, by their path in its directory.
-        env: the text of its newest `.env`; empty if the backups have none.
-        variables: those of `env`, overridden by a `.env` that is already in the working directory.
-        site: as in `PrimaryBaseline`; empty if no heartbeat ever ran.
+        files: The contents of its configuration files, keyed by their path relative to the installation's directory.
+        env: The text of its newest `.env`, or "" if the backups have none.
+        variables: The variables in `env`, overridden by a `.env` that is already in the working directory.
+        site: The names of its databases and buckets. Empty if the heartbeat service, which saves them, never ran.
     """
 
     files: Mapping[str, bytes]
@@ -71,14 +71,13 @@ def can_create_directory(path: Path) -> bool:
 def read_saved_configuration(
     catalogue: Catalogue, target: datetime | None, cutoff: datetime | None = None
 ) -> SavedConfiguration:
-    """Read the lost installation's configuration files from the backups, as of the recovery target.
+    """Read the lost installation's configuration files from the backups, as they were at the time `target`.
 
-    `.env` always comes from the newest backup, because applications use the newest passwords.
-
-    Without a target, a baseline after `cutoff` is not used.
+    `.env` always comes from the newest backup, because applications use the newest passwords. If `target` is None, the
+    newest configuration from before `cutoff` is used.
 
     Raises:
-        NotFound: neither the backups nor this machine have a policy file.
+        NotFound: Neither the backups nor this machine have a policy file.
     """
     snapshots = catalogue.backups(StoreName.CONFIGURATION, "main")
     at = target or cutoff or datetime.max.replace(tzinfo=UTC)
@@ -137,7 +136,7 @@ def _referenced_file_path(name: str) -> str:
 
 
 def restore_logins(state: StackState, saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySettings) -> None:
-    """Give a new stack the old passwords, names and backup key, and the old ports where they are free."""
+    """Give the new embedded servers the old passwords, database names and backup key, and the old ports if free."""
     logins = find_logins(saved.variables)
     secrets = {login.secret_name: login.password for login in logins}
     state.adopt(secrets | {"backup": kit.backup_key.get_secret_value()}, plan.names)
@@ -147,10 +146,11 @@ def restore_logins(state: StackState, saved: SavedConfiguration, plan: RebuildPl
 
 
 def restore_files(saved: SavedConfiguration) -> list[str]:
-    """Write the installation's own files, and return their paths. A different file of that name is moved aside.
+    """Write the restored configuration files to disk, and return their paths. Existing files are renamed first.
 
-    An override that equals the shipped file is left out, so that it follows upgrades. A file that the policy names
-    outside the working directory never replaces another: if its path is taken or unwritable, it goes to `FALLBACK_DIR`.
+    A file that equals Tiering's built-in default is not written, so that later upgrades of the default apply. A file
+    outside the working directory never replaces another file. If its path is taken or unwritable, it is written to
+    `FALLBACK_DIR` instead.
     """
     paths = []
     for name, data in saved.files.items():
@@ -204,7 +204,10 @@ def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySetti
 
 
 def _backup_location(kit: RecoverySettings, external: Collection[str]) -> dict[str, str]:
-    """Return the variables of the backup location, independent of the TIERING_S3_* lines that the stack writes."""
+    """Return the environment variables that point to the backups, for the `.env` of a rebuilt installation.
+
+    They do not rely on the TIERING_S3_* variables if the embedded S3 server will overwrite those.
+    """
     if kit.backup_dir:
         return {"TIERING_BACKUP_DIR": str(kit.backup_dir)}
     values = {"TIERING_BACKUP_BUCKET": kit.backup_bucket}

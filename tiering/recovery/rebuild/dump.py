@@ -45,7 +45,7 @@ def require_restorable(databases: list[DumpedDatabase], embedded_major: int) -> 
 
 
 def choose_names(databases: list[DumpedDatabase]) -> dict[str, str]:
-    """Choose the databases' names: the dumped ones, unless one is reserved or cannot be part of a URL."""
+    """Choose names for the restored databases: their original names, unless one is reserved or unusable in a URL."""
     names = [dumped.name for dumped in databases]
     if not all(map(_USABLE_NAME.fullmatch, names)):
         names = list(DATABASES[: len(names)])

@@ -27,9 +27,10 @@ def create_buckets(settings: Settings) -> dict[str, Bucket]:
 def restore_buckets(
     catalogue: Catalogue, settings: Settings, plan: RebuildPlan, step: RebuildStep, progress: Progress
 ) -> str:
-    """Upload the objects that existed at the target, and return a summary.
+    """Restore the S3 objects that existed at the rebuild's target time, and return a summary.
 
-    The inventory before the target lacks the objects of its last hour, so those are taken from the next inventory.
+    The last backup before that time lacks the objects that were written after it, so these are taken from the next
+    backup.
     """
     buckets = {role: bucket for role, bucket in buckets_of(settings).items() if role in plan.lost_buckets}
     backups = catalogue.backups(StoreName.LAKE, step.source)

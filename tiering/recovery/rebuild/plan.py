@@ -17,7 +17,7 @@ RESTORE_ORDER = (
     *(StoreName.CONFIGURATION, StoreName.POSTGRESQL, StoreName.LAKE),
     *(StoreName.MONGODB, StoreName.REDIS, StoreName.APPLICATION_DATA),
 )
-"""The order of the restores."""
+"""The order in which `tiering rebuild` restores the different systems."""
 
 _OF_OLD_MACHINE = re.compile(
     r"TIERING_((HOT|WARM)_(PG_URL|MONGO_URL|PATRONI_URL|PG_OPERATOR)|REDIS_(URL|OPERATOR)|(S3|BACKUP)_\w+"
@@ -46,10 +46,10 @@ Maps the stack's (secret name, port name) to a regular expression, and a templat
 
 @dataclass(frozen=True, slots=True)
 class RebuildStep:
-    """The restore of one store.
+    """The plan for restoring one server, bucket or directory during `tiering rebuild`.
 
     Attributes:
-        at: the point that it is restored to: its last archived change, its snapshot, or the recovery target.
+        at: The time to restore to: the last archived change, the time of a backup, or the requested time.
         destination: `embedded`, a directory, or the URL of an external server without its password.
     """
 
@@ -60,22 +60,22 @@ class RebuildStep:
 
     @property
     def name(self) -> str:
-        """The store, with its source if it has several."""
+        """The step's display name, such as `redis`, or `mongodb/warm` if there are several servers of that kind."""
         return str(self.store) if self.source == "main" else f"{self.store}/{self.source}"
 
 
 @dataclass(frozen=True, slots=True)
 class RebuildPlan:
-    """What a rebuild will do. It contains no secret.
+    """What `tiering rebuild` will restore, and to which time. It contains no secrets.
 
     Attributes:
-        target: the recovery target; None restores each store to its own latest point.
-        names: the names of the databases and buckets, by the keys of `PrimaryBaseline.site`.
-        lost_buckets: the roles of the buckets to fill. A bucket of an external object store may have survived.
-        notes: what will not be restored, and why.
-        cluster: the PostgreSQL cluster's system identifier, if the vault has several.
-        cutoff: later backups of the other stores belong to another cluster; None if there are none.
-        is_logical: PostgreSQL is restored from a logical backup, into a new cluster.
+        target: The time to restore to. None restores each system to its own latest time.
+        names: The names of the databases and buckets, under keys such as `hot_pg` and `lake_bucket`.
+        lost_buckets: Which of the buckets "lake" and "files" must be refilled. An external bucket may have survived.
+        notes: What will not be restored, and why.
+        cluster: The system identifier of the PostgreSQL cluster to restore, if several were backed up.
+        cutoff: The time after which backups belong to a later installation and are ignored, or None.
+        is_logical: Whether PostgreSQL is restored from a pg_dump backup into a new cluster.
     """
 
     target: datetime | None
@@ -91,7 +91,7 @@ class RebuildPlan:
 
 @dataclass(frozen=True, slots=True)
 class ServerLogin:
-    """The password and the port of an embedded server, with the names under which a stack records them."""
+    """The password and port of an embedded server, with the keys under which Tiering saves them."""
 
     secret_name: str
     port_name: str
@@ -136,7 +136,10 @@ def current_sources(newest_ids: Mapping[str, str]) -> list[str]:
 
 
 def is_of_old_machine(variable: str) -> bool:
-    """Return whether a variable of the old `.env` is an address or a name that the rebuild sets itself."""
+    """Return whether a variable of the lost installation's `.env` must not be copied to the rebuilt installation.
+
+    These are the addresses and names that `tiering rebuild` sets itself.
+    """
     return bool(_OF_OLD_MACHINE.fullmatch(variable.upper()))
 
 

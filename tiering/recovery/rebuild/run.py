@@ -60,13 +60,13 @@ LEASE_POLL_SECONDS = 5.0
 
 @dataclass(frozen=True, slots=True)
 class RebuildResult:
-    """The result of a rebuild.
+    """The result of `tiering rebuild`.
 
     Attributes:
-        details: what was restored, by the name of each step.
-        backups: the id of the new backup, by the name of each store.
-        warnings: the stores that could not be restored as planned, and the collations whose version has changed.
-        problems: what failed without stopping the rebuild.
+        details: A description of what each step restored, keyed by the step's name.
+        backups: The ID of the new full backup of each system.
+        warnings: Messages about systems that were not restored as planned, and about changed collation versions.
+        problems: Errors that did not stop the rebuild.
     """
 
     plan: RebuildPlan
@@ -113,11 +113,12 @@ def open_machine(directory: Path, report: Report, timeline: int | None = None, c
 
 
 def plan_rebuild(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
-    """Return the plan of the interrupted rebuild in the directory, or else a new one. Raises as `make_plan`.
+    """Return the plan of an interrupted `tiering rebuild` in this directory, or else make a new plan.
 
     Raises:
-        AlreadyExists: the directory has an installation.
-        BadArgument: the interrupted rebuild has restored data to another target.
+        AlreadyExists: The directory already contains an installation.
+        BadArgument: The interrupted rebuild has already restored data to a different time.
+        TieringError: The backups cannot be restored here; see `make_plan`.
     """
     journal = _RebuildJournal.load(machine.directory)
     if journal is None:
@@ -152,7 +153,8 @@ def run_rebuild(
 ) -> RebuildResult:
     """Run a rebuild plan, or resume it after an interruption. After an error, the servers are left running.
 
-    `start` starts the platform. It is called last, so no scheduled or overdue flow runs before the reconcile.
+    `start` starts the scheduler and the background services. It is called last, so that no flow runs before Tiering's
+    metadata has been corrected to match the restored data.
     """
     machine = replace(machine, cluster=plan.cluster, cutoff=plan.cutoff)
     machine.directory.mkdir(parents=True, exist_ok=True)
@@ -248,9 +250,9 @@ class _RebuildRun:
         report(step.name, f"restored {self.journal.details[step.name]}")
 
     def _restore_dump(self, settings: Settings) -> None:
-        """Restore PostgreSQL from a logical backup, and make it the owner of the stores.
+        """Restore PostgreSQL from a pg_dump backup, and register it as the database that owns the buckets and MongoDB.
 
-        This precedes the other restores, because only the owner may write to those stores.
+        This comes before the other restores, because Tiering only writes to those systems on behalf of their owner.
         """
         plan = self.journal.plan
         step = next(step for step in plan.steps if step.store is StoreName.POSTGRESQL)
@@ -313,7 +315,10 @@ class _RebuildRun:
         self.journal.save(self.machine.directory)
 
     def reconcile(self, settings: Settings, actor: str, erase_again: return_to_service.EraseAgain) -> Reconciled:
-        """Reconcile and save the result, because a second reconcile would not report every loss again."""
+        """Correct Tiering's metadata to match the restored data, and save the result with the rebuild's progress.
+
+        The result is saved because running the correction again would not report every data loss again.
+        """
         machine = self.machine
         now = datetime.now(UTC)
         machine.report("reconcile", "comparing the ledger with the other stores")

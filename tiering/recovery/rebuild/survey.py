@@ -55,7 +55,7 @@ EMBEDDED = "embedded"
 DEFAULT_APP_DATA = Path("app-data")
 RECENT = timedelta(minutes=2)
 WATCH_SECONDS = 4.0
-"""A recently written archive is listed at this interval, until even an idle archiver would have added to it."""
+"""The seconds between looks at the WAL archive, while checking that the old installation no longer writes to it."""
 
 _OWN_SERVERS = (
     "Restore onto your own servers with `tiering recover --to TIME --into STORE=PLACE` "
@@ -65,15 +65,16 @@ _OWN_SERVERS = (
 
 @dataclass(frozen=True)
 class RebuildMachine:
-    """The environment and options of a rebuild, which creates the installation in the working directory.
+    """The environment and options of `tiering rebuild`, which creates an installation in the working directory.
 
     Attributes:
-        directory: the stack's directory.
-        kit: the backup location and key.
-        given: the external services, whose URLs are set in the environment.
-        timeline: the PostgreSQL timeline to follow; by default the one that the primary was on at the target.
-        cluster, cutoff: as in `RebuildPlan`.
-        with_sessions: as in `RestoreRequest`.
+        directory: The data directory of the embedded servers.
+        kit: The location of the backups and their encryption key.
+        given: The services that are external rather than embedded, because the environment has their URLs.
+        timeline: The PostgreSQL timeline to follow. The default is the primary's timeline at the target time.
+        cluster: The system identifier of the PostgreSQL cluster to restore, if several were backed up.
+        cutoff: The time after which backups belong to a later installation and are ignored.
+        with_sessions: Whether to restore the login sessions in Redis.
     """
 
     directory: Path
@@ -100,13 +101,14 @@ class RebuildMachine:
 
 
 def require_no_installation(directory: Path, external: Collection[str]) -> None:
-    """Refuse a directory that has an installation, and an external PostgreSQL.
+    """Check that `tiering rebuild` would not overwrite an installation, and is not pointed at an external PostgreSQL.
 
-    The `.env` of a lost embedded stack is accepted, because it may serve as the recovery kit.
+    The `.env` of lost embedded servers is accepted, because it may supply the backups' location and key.
 
     Raises:
-        AlreadyExists: there is a stack, or `.env` names a PostgreSQL server that may still be in use.
-        SettingsError: the environment names an external PostgreSQL.
+        AlreadyExists: The directory has data of embedded servers, or `.env` names a PostgreSQL that may still be in
+            use.
+        SettingsError: The environment names an external PostgreSQL.
     """
     hint = (
         "Run the rebuild in an empty directory. To restore stores of an existing installation, use `tiering "
@@ -127,7 +129,7 @@ def require_no_installation(directory: Path, external: Collection[str]) -> None:
 
 
 def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
-    """Choose each store's recovery point and destination. PostgreSQL's programs are installed to read the WAL.
+    """Plan `tiering rebuild`: choose a time and a destination for each system. This installs PostgreSQL's programs.
 
     Raises:
         NotFound: there is no backup of PostgreSQL or no policy file, or the operator has to name the cluster.
@@ -331,7 +333,10 @@ def _app_data_dir(backups: StoreBackups, old_env: Mapping[str, str]) -> Path:
 def _find_store_names(
     machine: RebuildMachine, saved: configuration.SavedConfiguration, *, has_lake: bool
 ) -> dict[str, str]:
-    """Find the names of the databases and buckets. The ledger refers to objects by their bucket's name."""
+    """Find the original names of the databases and buckets in the backups, for `tiering rebuild`.
+
+    The buckets must keep their names, because Tiering's metadata refers to files by bucket name.
+    """
     names = {"lake_bucket": "tiering-lake", "files_bucket": "tiering-files"}
     for key in ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo"):
         url = saved.variables.get(f"TIERING_{key.upper()}_URL", "")

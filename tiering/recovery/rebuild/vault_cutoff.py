@@ -1,4 +1,4 @@
-"""Hide from a rebuild the backups of a later installation, such as an empty stack started after the loss."""
+"""Hide from `tiering rebuild` the backups of a later installation, such as empty servers started after the loss."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Make Tiering's records (the ledger) match the stored data again after a restore or a failover.
+"""`tiering reconcile`: make Tiering's metadata (the ledger) match the stored data after a restore or a failover.
 
-The data may be in PostgreSQL, in MongoDB, or in the lake on S3.
+The data may be in PostgreSQL, in MongoDB, or in Parquet files on S3.
 
-Start with `api.py`. For each dataset, `lake.py` compares the ledger with the bucket, `documents.py` or `tables.py` with
-the databases, and `iceberg.py` republishes the result. Nothing here destroys data: a copy that is not taken back goes
-to the trash for two weeks. docs/runbooks/reconcile.md has the rules.
+Start with `api.py`. For each dataset, `lake.py` compares the metadata with the S3 bucket, `documents.py` or `tables.py`
+compares it with the databases, and `iceberg.py` updates the Iceberg table. Nothing here destroys data: a copy that is
+not put back into use is kept for two weeks. docs/runbooks/reconcile.md has the rules.
 """
 
 from tiering.recovery.reconcile.api import run_reconciliation as run_reconciliation

@@ -41,11 +41,14 @@ from tiering.stores.opening import Stores
 log = logging.getLogger(__name__)
 
 Progress = Callable[[str, int, int], None]
-"""Called with (dataset, done, total)."""
+"""A progress callback, which receives a dataset's name, the number of datasets done, and their total number."""
 
 
 class EraseAgain(Protocol):
-    """The signature of `tiering.erasure.api.reapply_erasures`, which this package may not import."""
+    """The type of a function that erases personal data again after a restore has brought it back.
+
+    The caller passes `tiering.erasure.api.reapply_erasures`, which this package may not import.
+    """
 
     def __call__(self, stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
         """Apply the recorded erasures again, and describe what that changed."""
@@ -61,15 +64,17 @@ def run_reconciliation(
     accept_loss: bool = False,
     progress: Progress = lambda *_: None,
 ) -> Reconciled:
-    """Correct the ledger to match the stored data, reapply legal holds and erasures, and resume moves.
+    """Correct Tiering's metadata to match the stored data after a restore, and let data moves run again.
 
-    If a time range on S3 has lost some or all of its rows, its record is not changed, so queries over it fail. That
-    lasts until its file is restored, or until `accept_loss` accepts the remaining rows. If the stores already agree
-    with the ledger, nothing is written.
+    Legal holds and erasures that the restore undid are applied again. If the data already agrees with the metadata,
+    nothing is written.
+
+    If a time range on S3 has lost some or all of its rows, its metadata is left unchanged, so that queries over it
+    fail. That lasts until its file is restored, or until `accept_loss` accepts the remaining rows.
 
     Raises:
-        NotOwner: the database is a copy, or the stores are another installation's.
-        TieringError: a store is unreachable, or another reconciliation is running. Moves stay paused.
+        NotOwner: The database is a copy, or the buckets and MongoDB belong to another installation.
+        TieringError: A server is unreachable, or another reconciliation is running. Moves stay paused.
     """
     stores = replace(stores, is_reconciling=True)
     platform = load_platform()
@@ -103,7 +108,10 @@ def run_reconciliation(
 
 
 def _require_owner(stores: Stores, *, dry_run: bool) -> None:
-    """Refuse a database that does not own the stores. Even a dry run would list another database's objects."""
+    """Raise NotOwner unless the configured buckets and MongoDB data belong to this PostgreSQL database.
+
+    A dry run is refused too, because it would list another installation's objects.
+    """
     if not dry_run:
         stores.ownership.require("reconcile", EVERY_STORE)
     elif refusal := stores.ownership.survey(EVERY_STORE).refusal:
@@ -116,7 +124,7 @@ def _is_installed(stores: Stores) -> bool:
 
 
 def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]:
-    """Pause moves, wait for running move steps, and return how each store disagrees with the ledger."""
+    """Pause all data moves, wait for running steps, and return how each system disagrees with Tiering's metadata."""
     install_schemas(stores)
     # Repairs name their trash by new ids, which must not collide with those of an abandoned history. This call also
     # fails unless every store is reachable.
@@ -136,7 +144,7 @@ def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]
 
 
 def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], result: Reconciled) -> None:
-    """Let moves run again, unless another store was restored meanwhile."""
+    """Let data moves run again after a reconciliation; raise CommitConflict if another restore happened meanwhile."""
     repaired_keys = {(divergence.store, divergence.kind, divergence.token) for divergence in repaired}
     new_texts = []
     for divergence in record_divergences(stores):
@@ -195,7 +203,7 @@ def _run_class_of(dataset: Dataset) -> _RunClass:
 
 
 def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
-    """Rewrite the ledger's file locations to use the configured lake bucket, if they refer to another bucket."""
+    """Update the file locations in Tiering's metadata if they refer to an S3 bucket other than the configured one."""
     with stores.warm.transaction("relocate", "the lake") as connection:
         old_buckets = lake_buckets(connection) - {stores.lake_bucket}
         if not dry_run:
@@ -207,12 +215,12 @@ def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
 
 
 def _moving_datasets(stores: Stores) -> list[Dataset]:
-    """List the table and collection datasets to reconcile.
+    """List the tables and collections whose metadata must be checked after a restore.
 
-    File datasets are skipped. Their files remain in their bucket, so a wrong ledger cannot hide them.
+    Datasets of files are skipped, because their files stay in their bucket, so wrong metadata cannot hide them.
 
     Raises:
-        NotFound: a table does not exist but has lake objects, which the sweep would later take for leftovers.
+        NotFound: A table does not exist but has Parquet files, which the cleanup job would later delete as unused.
     """
     return [dataset for dataset in row_datasets(stores.policies) if _run_class_of(dataset).exists(stores, dataset)]
 

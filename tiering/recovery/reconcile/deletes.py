@@ -21,7 +21,10 @@ OLDER_COPY = "the current copy is missing, and the superseded copy is older: at 
 
 
 def repeat_revived_deletes(run: ReconcileRun) -> None:
-    """Repeat the deletes that this reconciliation has undone, or report them. Call it after `iceberg.repair_table`."""
+    """Repeat the deletes and updates that were undone by falling back to an older copy of a table's rows.
+
+    If one cannot be repeated, it is reported as a loss. Call this after `iceberg.repair_table`.
+    """
     if run.dry_run or run.dataset.form is not Form.TABLE:
         return
     with run.stores.warm.transaction("list undos of", run.dataset.name, read_only=True) as connection:

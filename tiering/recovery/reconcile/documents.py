@@ -1,7 +1,8 @@
-"""Reconcile a MongoDB dataset after a restore, so that every surviving document becomes readable again.
+"""After a restore, make every surviving document of a MongoDB dataset readable again, for `tiering reconcile`.
 
-The work is done per unit (one time range of the dataset). Documents are only inserted, never overwritten, and readers
-prefer hot to warm to cold. If a document ends up in two tiers, the unit's next merge resolves that.
+The work is done for one time range (a unit) at a time. Documents are only inserted, never overwritten, and readers
+prefer the hot tier to warm, and warm to cold. If a document ends up in two tiers, the next merge of its time range
+resolves that.
 """
 
 from __future__ import annotations
@@ -53,11 +54,11 @@ from tiering.stores.opening import Stores
 
 @dataclass(frozen=True, slots=True)
 class TrashedDocuments:
-    """The old copies of one time range's documents, which a move kept in a trash collection.
+    """The old copies of one time range's MongoDB documents, which a move kept in a separate collection for undo.
 
     Attributes:
-        move_id: of the collection's first move.
-        origin: the side from which a move took the documents; None for versions that it replaced.
+        move_id: The ID of the first move that wrote to that collection.
+        origin: The tier from which the move took the documents, or None for old versions that the move replaced.
     """
 
     place: DatasetCollection
@@ -73,13 +74,13 @@ class TrashedDocuments:
         return self.move_id, (None, Side.WARM, Side.HOT).index(self.origin)
 
     def read(self) -> Iterator[RawBatch]:
-        """Read the documents. First builds the time index, which a trash collection does not have."""
+        """Yield the time range's old documents in batches, after indexing their collection by the time field."""
         self.place.documents.prepare_collection(self.place.collection, self.place.time_field)
         yield from self.place.read(self.unit)
 
 
 class DocumentReconcileRun(ReconcileRun):
-    """Reconciles the ledger with the stored documents of one MongoDB dataset."""
+    """Corrects Tiering's metadata about one MongoDB dataset after a restore, and recovers misplaced documents."""
 
     hot_store = HOT_MONGO
 
@@ -89,7 +90,7 @@ class DocumentReconcileRun(ReconcileRun):
         return stores.hot_documents.is_configured
 
     def repair(self, objects: DatasetObjects) -> None:
-        """Recover each time range's documents from the trash and from S3, and correct the ledger to match."""
+        """Recover each time range's documents from old copies and from S3, and correct Tiering's metadata to match."""
         # The repairs recognize collections by their names, so none of those may belong to the application.
         require_free_names(self.stores, self.dataset)
         if self.found and not self.dry_run:
@@ -125,32 +126,35 @@ class DocumentReconcileRun(ReconcileRun):
         self.correct_trash("documents", (existing | _keep_delete_trash(self)).__contains__, warm_trash)
 
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
-        """Do nothing: the policy declares a collection's columns."""
+        """Do nothing: a MongoDB dataset's Parquet columns come from the policy and need no reserved field IDs."""
 
     def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
-        """Do nothing: the documents stay in the warm collection."""
+        """Do nothing, because a MongoDB dataset's replaced documents can stay in the warm collection."""
 
     def take_back_warm(self, untier: MoveRecord) -> bool:
-        """Return whether the warm collection still has documents of the unit, which `repair` then finds."""
+        """Return whether the warm collection still has the documents of a time range that `tiering untier` copied back.
+
+        Nothing has to be changed here, because `repair` finds these documents later.
+        """
         return warm_collection(self.stores, self.dataset).count(untier.unit) > 0
 
 
 def recover_from_trash(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
-    """Recover a lost time range's documents from the trash into the warm collection; return how many."""
+    """Copy a lost time range from the old copies kept for undo to the warm collection; return the count."""
     repair = _UnitRepair(run, objects, unit.begin, _list_trash(run).get(unit.begin, []), in_warm=0)
     repair.recover_documents(None, has_lost_copy=True)
     return repair.in_warm
 
 
 def _ever_trashed(run: ReconcileRun) -> list[tuple[str, DocumentLocation]]:
-    """List every MongoDB location that the ledger has ever recorded as trash, as (stored text, parsed form)."""
+    """List every MongoDB location that Tiering has ever recorded as an old copy, as (stored text, parsed form)."""
     return [(text, DocumentLocation.parse(text)) for store, text in run.trashed if store == "documents"]
 
 
 def _keep_delete_trash(run: ReconcileRun) -> set[str]:
-    """Register unrecorded collections of deleted documents as trash, so that the daily cleanup removes them.
+    """Schedule the cleanup of collections that hold deleted documents and that Tiering's metadata does not list.
 
-    Return the locations of such collections that were already recorded and still exist. Deleted documents are never
+    Return the locations of such collections that were already listed and still exist. Deleted documents are never
     recovered.
     """
     name = run.dataset.name
@@ -168,7 +172,7 @@ def _keep_delete_trash(run: ReconcileRun) -> set[str]:
 
 
 def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
-    """Repeat the undos that a restore of the hot collection has lost, by copying their documents from the trash."""
+    """Copy documents back to the hot collection again, if a restore has lost an earlier `tiering undo`."""
     hot = hot_collection(run.stores, run.dataset)
     undone = run.undone_sources(HOT_MONGO)
     for copies in trashed.values():
@@ -181,20 +185,20 @@ def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocumen
 
 
 def _forget_read_copies(run: ReconcileRun) -> None:
-    """Remove the ledger's records of temporary read copies, which the restore may have changed or lost."""
+    """Forget the documents that were temporarily copied from S3 for reading, since a restore may have changed them."""
     with run.transaction() as connection:
         for copy in list_copies(connection, run.dataset.name):
             kind_of(run.dataset).read_copies.forget(run.stores, connection, run.dataset, copy.unit.begin)
 
 
 def _units_in(run: ReconcileRun, place: DatasetCollection) -> set[Unit]:
-    """Find the units of a trash collection's documents in one scan, because it has no index."""
+    """Return the time ranges that the documents in a collection of old copies belong to, using a single scan."""
     hours = place.documents.count_by_hour(place.collection, place.time_field, EARLIEST, LATEST)
     return {Unit(run.dataset.name, *unit_bounds(hour, run.dataset.unit)) for hour in hours}
 
 
 def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
-    """Map the start of each time range to its documents in the trash collections, latest first."""
+    """Find the old copies of a dataset's documents that are kept for undo, by start of time range, newest first."""
     stores = run.stores
     name = run.dataset.name
     # Keyed by URL, so that a database that serves both tiers is listed once.
@@ -220,7 +224,7 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
 
 
 class _UnitRepair:
-    """Recovers the documents of one unit (time range), and corrects the unit's record in the ledger."""
+    """Recovers the MongoDB documents of one time range after a restore, and corrects Tiering's metadata about them."""
 
     def __init__(
         self, run: ReconcileRun, objects: DatasetObjects, begin: datetime, trashed: list[TrashedDocuments], in_warm: int
@@ -237,11 +241,11 @@ class _UnitRepair:
 
     @property
     def record(self) -> UnitRecord | None:
-        """The unit's ledger record, including the repairs made so far, or None if it has no record."""
+        """Tiering's metadata about this time range, including the repairs so far, or None if there is none."""
         return self.run.units.get(self.unit.begin)
 
     def repair(self, *, has_objects: bool) -> None:
-        """Take back the unit's documents, record where they are, and put their other copies in the trash."""
+        """Recover this time range's documents, record their tier, and schedule the other copies for cleanup."""
         before = self.record
         if before and before.tier is Tier.EXPIRED and (not self.run.found or self.run.has_expired(self.unit)):
             self._keep_expired()
@@ -270,7 +274,7 @@ class _UnitRepair:
                     self.run.put_in_trash(connection, self.unit, "documents", copy.location)
 
     def _keep_expired(self) -> None:
-        """Record an expired unit's remaining warm documents as trash, so that the daily cleanup deletes them."""
+        """Schedule an expired time range's leftover documents in the warm collection for the cleanup job."""
         # False means that the range is in the trash and has not been swept. None means that it is not recorded.
         is_known = self.run.trashed.get(("documents", self.warm_range)) is False
         if not self.in_warm or is_known:
@@ -280,11 +284,10 @@ class _UnitRepair:
                 self.run.put_in_trash(connection, self.unit, "documents", self.warm_range)
 
     def recover_documents(self, replaced: LakeObject | None, *, has_lost_copy: bool = False) -> None:
-        """Copy documents that are missing from every tier into the warm collection.
+        """Copy this time range's documents that are missing from every tier into the warm collection.
 
-        They are taken from trash collections and S3 files that the ledger does not know.
-
-        If the unit's copy is missing or incomplete, the trash that the ledger knows is searched too.
+        The documents are taken from old copies and Parquet files that Tiering's metadata has no record of. If the time
+        range's current copy is missing or incomplete, the recorded old copies are searched too.
         """
         record = self.record
         is_missing = has_lost_copy or (record is not None and self.objects.is_missing(record))
@@ -344,7 +347,7 @@ class _UnitRepair:
         return count
 
     def _update_ledger(self) -> None:
-        """Make the ledger agree with the warm collection."""
+        """Update Tiering's metadata about this time range to match the documents in the warm collection."""
         run = self.run
         record = self.record
         if record is None or record.tier is Tier.EXPIRED:
@@ -380,10 +383,10 @@ class _UnitRepair:
         return True
 
     def _count_surviving(self) -> int:
-        """Count the documents that remain of the unit's missing copy.
+        """Count how many documents of this time range still exist, after its recorded copy has gone missing.
 
-        Hot documents count only if a restore explains them. Otherwise they may be late documents, and would hide a
-        loss.
+        Documents in the hot collection count only if a restore explains why they are there. Otherwise they may have
+        been written after the move, and counting them would hide a loss.
         """
         is_ledger_alone = self.run.is_ahead(HOT_MONGO) and not self.run.is_behind()
         return self._count_distinct() if is_ledger_alone or self.run.was_hot(HOT_MONGO, self.unit) else self.in_warm
@@ -392,7 +395,7 @@ class _UnitRepair:
         return self.in_warm + len(self.hot.read_ids(self.unit) - self.warm.read_ids(self.unit))
 
     def _make_warm(self) -> None:
-        """Record the unit as warm with the documents that the collection has, or as hot if there are none."""
+        """Record this time range as warm, with its real document count, or as hot if that count is zero."""
         count = self.in_warm
         warm = self.warm
         if not count:

@@ -1,4 +1,4 @@
-"""Read and verify lake files that the ledger has no record of: their footers, hashes and columns."""
+"""Read and verify Parquet files that Tiering's metadata has no record of: their footers, hashes and columns."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 def as_record(lake_object: LakeObject) -> UnitRecord:
-    """Build a cold `UnitRecord` for a Parquet file, without the hash and fingerprint."""
+    """Build the metadata record that says that a time range is stored in this Parquet file, without any checksums."""
     storage_class = lake_object.storage_class
     return UnitRecord(
         lake_object.unit,
@@ -78,10 +78,10 @@ def describe_object(run: ReconcileRun, lake_object: LakeObject) -> LakeObject | 
 
 
 def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | None:
-    """Read an object whole, and return its record with hash and fingerprint; None if it is damaged.
+    """Read a whole Parquet file, and return a metadata record for it with its checksums, or None if it is damaged.
 
     Raises:
-        SchemaMismatch: the table's columns do not fit the object's. The object may be the only copy of its rows.
+        SchemaMismatch: The table's columns do not fit the file, which may be the only copy of its rows.
     """
     try:
         with open_lake_file(run.stores, as_record(lake_object)) as file:
@@ -110,7 +110,7 @@ def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | No
 
 
 def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> LakeObject | None:
-    """Recreate a unit's own Parquet file from a compacted file; return None if the compacted file is unreadable."""
+    """Write a time range's rows from a compacted Parquet file to a file of their own; return None if that fails."""
     stores = run.stores
     dataset = run.dataset
     record = UnitRecord(
@@ -138,10 +138,10 @@ def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> Lak
 
 
 def seed_columns(run: ReconcileRun, objects: Sequence[LakeObject]) -> None:
-    """Replace the field ids that a new ledger assigned at installation with those in the table's lake files.
+    """After Tiering's metadata was created anew, give a table's columns the field IDs that its Parquet files use.
 
     Raises:
-        SchemaMismatch: the table's columns cannot be matched with the files'. Nothing was changed.
+        SchemaMismatch: The table's columns cannot be matched with the files' columns. Nothing was changed.
     """
     stores = run.stores
     dataset = run.dataset

@@ -1,7 +1,8 @@
-"""Repair a dataset's Iceberg table after a restore, so that it lists exactly the files that the ledger records.
+"""Repair a dataset's Iceberg table after a restore, so that it lists exactly the files in Tiering's metadata.
 
-The catalog is in the ledger's database and the metadata in the bucket, so after a restore of either, the catalog may
-point to metadata that does not exist. The table is then created again; its data files stay where they are.
+The Iceberg catalog is in PostgreSQL and the Iceberg metadata files are on S3. After a restore of either, the catalog
+may point to a metadata file that does not exist. The table is then created again, and its data files stay where they
+are.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tiering.stores.ledger.lake_catalog import forget_lake_table
 
 
 def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
-    """Add and remove the Iceberg table's files in one commit, so that the table matches the ledger.
+    """Add and remove files in a dataset's Iceberg table, in one commit, so that it matches Tiering's metadata.
 
     A lost file remains listed, so that queries from other engines fail on it.
     """
@@ -72,7 +73,7 @@ def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
 
 
 def _published_files(run: ReconcileRun) -> set[str] | None:
-    """Return the table's files; None if metadata that a reader or the sweep needs is missing."""
+    """Return the locations of the Iceberg table's data files, or None if some of its metadata files are missing."""
     stores = run.stores
     name = run.dataset.name
     if not stores.lake.exists(name):

@@ -1,7 +1,7 @@
-"""Reconcile the ledger with a dataset's Parquet files on S3.
+"""Compare Tiering's metadata with a dataset's Parquet files on S3 after a restore, and repair the differences.
 
-Each cold unit (a time range of the dataset) has one file. Missing and damaged files are restored, and "unknown" files,
-which the ledger has no record of, may be adopted.
+Each time range on S3 has one file. Missing and damaged files are restored. A file that the metadata has no record of
+may become its time range's current copy.
 """
 
 from __future__ import annotations
@@ -37,18 +37,21 @@ from tiering.stores.ports import ObjectStat
 
 SAMPLE_OBJECTS = 32
 SAMPLE_BYTES = 32 << 20
-"""How much of a dataset is read in search of damage. A failover waits for this; the scrub reads the rest."""
+"""How many bytes of a dataset's Parquet files `tiering reconcile` reads to look for damage.
+
+The limit is small because a failover waits for this check. The scheduled integrity check reads the rest.
+"""
 
 
 class DatasetObjects:
-    """Lists, checks and repairs one dataset's Parquet files during a reconciliation.
+    """Lists, checks and repairs one dataset's Parquet files on S3 after a restore.
 
     Creating an instance already restores missing and damaged files where possible, except in a dry run. Footers are
-    read only for the units that need a repair.
+    read only for the time ranges that need a repair.
 
     Attributes:
-        listed: every object by its location, including compacted files, unless they are damaged.
-        assumed: the listed objects that cannot be read, because this is a dry run and has not restored them.
+        listed: The dataset's files, keyed by location. Damaged compacted files are left out.
+        assumed: The listed files that a dry run pretends to have restored, and that therefore cannot be read.
     """
 
     def __init__(self, run: ReconcileRun) -> None:
@@ -89,24 +92,24 @@ class DatasetObjects:
             require_all_readable(stores, unknown, run.now)
 
     def is_missing(self, record: UnitRecord) -> bool:
-        """Return whether a unit is cold, and its object is absent or damaged."""
+        """Return whether a time range is recorded as being on S3, but its Parquet file is absent or damaged."""
         return record.tier is Tier.COLD and (record.location not in self.listed or record.location in self._damaged)
 
     def describe_missing(self, record: UnitRecord) -> str:
-        """Return a message that says whether the unit's file is missing or damaged."""
+        """Return a message that says whether a time range's Parquet file is missing or damaged."""
         text = f"{record.location} is {'damaged' if record.location in self._damaged else 'missing'}"
         return f"{text}, and the backup repository cannot be reached" if self._is_vault_unreachable else text
 
     def units_to_repair(self) -> list[datetime]:
-        """List the start times of the units whose file is missing, or that have a file unknown to the ledger."""
+        """List the start of each time range with a missing Parquet file, or with a file unknown to Tiering."""
         missing = {begin for begin, record in self._run.units.items() if self.is_missing(record)}
         return sorted(missing | {begin for begin in list(self._by_unit) if self.unknown_objects(begin)})
 
     def unknown_objects(self, begin: datetime) -> list[LakeObject]:
-        """List the files of the unit starting at `begin` that the ledger has no record of, latest first.
+        """List the Parquet files of the time range starting at `begin` that Tiering has no record of, newest first.
 
-        The discarded attempts of a move that has published another object do not count: they may contain deleted rows.
-        Nor does the object that an open move is writing, unless the stores diverge.
+        Files from abandoned attempts of a finished move are left out, because they may contain deleted rows. A file
+        that an unfinished move is writing is left out too, unless a restore has been detected.
         """
         if not any(file.is_unknown for file in self._by_unit.get(begin, ())):
             return []
@@ -120,7 +123,7 @@ class DatasetObjects:
         return published != file.location and is_known
 
     def of_unit(self, begin: datetime) -> list[LakeObject]:
-        """List a unit's readable objects with their descriptions, latest first."""
+        """List the readable Parquet files of the time range that starts at `begin`, newest first."""
         if begin not in self._described:
             self._described.add(begin)
             described_files = (files.describe_object(self._run, file) for file in self._by_unit[begin])
@@ -128,7 +131,7 @@ class DatasetObjects:
         return self._by_unit[begin]
 
     def current_object(self, begin: datetime) -> LakeObject | None:
-        """Return the object of a cold unit, if it exists."""
+        """Return the Parquet file that Tiering has recorded for the time range that starts at `begin`, if it exists."""
         record = self._run.units.get(begin)
         exists = record is not None and not self.is_missing(record)
         for file in self.of_unit(begin):
@@ -137,7 +140,7 @@ class DatasetObjects:
         return None
 
     def take_successor(self, begin: datetime) -> LakeObject | None:
-        """Adopt the latest unrecorded file that is newer than the unit's recorded copy; return it, or None."""
+        """Switch a time range to a newer Parquet file that Tiering has no record of; return that file, or None."""
         record = self._run.units.get(begin)
         unknown = self.unknown_objects(begin)
         if record and record.tier is Tier.EXPIRED and self._run.has_expired(record.unit):
@@ -158,7 +161,7 @@ class DatasetObjects:
         return self._substitute_object(record, candidates)
 
     def _substitute_object(self, record: UnitRecord, candidates: Sequence[LakeObject]) -> LakeObject | None:
-        """Replace a unit's missing file with a file from after the restore point, and report any differing rows."""
+        """Use a later version of a time range's Parquet file in place of the missing one, and report differing rows."""
         if self._is_vault_unreachable and not self._run.accept_loss:
             return None  # a substitution is final, and the vault may have the right object
         for candidate in candidates:
@@ -175,7 +178,7 @@ class DatasetObjects:
         return None
 
     def move_of(self, begin: datetime) -> int:
-        """Return the ID of the move that wrote a cold unit's file, or 0 if unknown.
+        """Return the ID of the move that wrote the Parquet file of the time range starting at `begin`, or 0 if unknown.
 
         The file includes the rows of all earlier moves.
         """
@@ -183,7 +186,7 @@ class DatasetObjects:
         return current.move_id if current else 0
 
     def is_emptied(self, record: UnitRecord) -> bool:
-        """Return whether erasures have removed all rows of a unit's object."""
+        """Return whether erasures of personal data have removed all rows from a time range's Parquet file."""
         return self._rewrites.get(self._key_after_erasures(record.location)) == ""
 
     def _key_after_erasures(self, location: str) -> str:
@@ -194,7 +197,7 @@ class DatasetObjects:
         return read_erased_objects(self._run.stores)
 
     def take_object(self, file: LakeObject) -> bool:
-        """Verify a file, and record it as its unit's current copy. Return False if the file is damaged."""
+        """Verify a Parquet file, and record it as the current copy of its time range. Return False if it is damaged."""
         if record := self.verified_record(file):
             self._replace_record(record)
         return record is not None
@@ -205,14 +208,17 @@ class DatasetObjects:
         )
 
     def verified_record(self, file: LakeObject) -> UnitRecord | None:
-        """Verify a file, and return a ledger record for it, or None if it is damaged. A dry run skips the check."""
+        """Verify a Parquet file, and return a metadata record for it, or None if it is damaged.
+
+        A dry run skips the verification.
+        """
         if self._run.dry_run:
             return files.as_record(file)
         require_readable(self._run.stores, files.as_record(file), self._run.now)
         return files.verify_object(self._run, file)
 
     def take_from_compacted(self, record: UnitRecord) -> bool:
-        """Recreate a unit's missing file from a compacted file that contains its rows; return whether that worked."""
+        """Recreate a time range's missing Parquet file from a compacted file; return whether that worked."""
         compacted = self._compacted_by_part.get(record.location) if self.is_missing(record) else None
         if compacted is None or compacted.location not in self.listed:
             return False
@@ -230,7 +236,7 @@ class DatasetObjects:
             return {part: file for file in list_compacted(connection, self._run.dataset.name) for part in file.parts}
 
     def finish(self) -> None:
-        """Put the unknown objects that no unit uses in the trash, and record storage classes that have changed."""
+        """Schedule the unrecorded Parquet files that are not needed for cleanup, and record changed storage classes."""
         run = self._run
         in_use = {record.location for record in run.units.values()} | set(run.moving.values())
         for begin in list(self._by_unit):
@@ -253,10 +259,10 @@ class DatasetObjects:
                 )
 
     def _find_damaged(self) -> set[str]:
-        """Return the locations of damaged files.
+        """Return the locations of the dataset's damaged Parquet files.
 
-        All files are compared with the listing. Only the files already recorded as damaged, and a few that were
-        verified longest ago, are read.
+        Every file's recorded size is compared with the S3 listing. Only the files already known to be damaged, and a
+        few that were verified longest ago, are downloaded.
         """
         stores = self._run.stores
         present = [live for live in self._live.values() if live.location in self.listed]
@@ -275,7 +281,7 @@ class DatasetObjects:
         return damaged
 
     def _restore_missing(self) -> None:
-        """Write the missing and damaged objects of cold units again, from wherever an intact copy is."""
+        """Restore the dataset's missing and damaged Parquet files from older S3 versions, other regions or backups."""
         run = self._run
         stores = self._run.stores
         # An object that an erasure has rewritten is not restored, because it has the erased rows.
@@ -302,13 +308,13 @@ class DatasetObjects:
                 check_object(stores, LiveObject.of_unit(record), is_recorded=True)
 
     def _is_rewritten(self, record: UnitRecord) -> bool:
-        """Return whether an erasure has emptied the unit's file, or replaced it with a file that is in the bucket."""
+        """Return whether an erasure has emptied a time range's Parquet file, or replaced it with a file that exists."""
         location = self._run.stores.location(self._key_after_erasures(record.location))
         is_listed = location != record.location and location in self.listed
         return self.is_emptied(record) or (is_listed and self._is_rewrite_of(record, location))
 
     def _is_rewrite_of(self, record: UnitRecord, location: str) -> bool:
-        """Return whether an object differs from a unit's recorded one only by erasures, which keep the generation."""
+        """Return whether the file at `location` differs from the recorded Parquet file only in erased rows."""
         unit = unit_of_key(self._run.dataset, self._run.stores.key(location))
         is_same_generation = unit is not None and unit.generation == record.unit.generation
         return is_same_generation and self._key_after_erasures(location) == self._key_after_erasures(record.location)

@@ -25,7 +25,7 @@ REMEDY = "Restore the object and reconcile again. To continue without these rows
 
 
 def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
-    """Fall back to a unit's older copies in the trash, and report the rows that they lack.
+    """Replace a time range's lost data with the older copy that was kept for undo, and report the rows it lacks.
 
     Return False if there is no usable older copy.
     """
@@ -63,16 +63,16 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
 def handle_lost_object(
     run: ReconcileRun, objects: DatasetObjects, record: UnitRecord, found_rows: int, without_object: Callable[[], None]
 ) -> None:
-    """Handle a unit whose file is lost: switch to its surviving rows, or only report the loss.
+    """Handle a time range whose Parquet file is lost: switch to its surviving rows, or only report the loss.
 
     The switch happens only if no rows are lost, or if the operator has accepted the loss.
 
     Args:
-        run: the dataset's reconciliation.
-        objects: the dataset's objects. If the loss is accepted, the unit continues with an older one, if any.
-        record: the unit.
-        found_rows: how many of its rows the databases have.
-        without_object: continues the unit with those rows alone.
+        run: The reconciliation of the dataset.
+        objects: The dataset's Parquet files. If the loss is accepted, an older file of the time range is used, if any.
+        record: Tiering's metadata about the time range.
+        found_rows: How many of the time range's rows are still in the databases.
+        without_object: A function that switches the time range to the rows in the databases alone.
     """
     if found_rows >= record.row_count:
         without_object()
@@ -101,11 +101,10 @@ def handle_lost_object(
 
 
 def count_unrecorded_loss(run: ReconcileRun, origin: str, found_rows: int) -> None:
-    """Report the rows that were moved after the ledger's restore point, and whose copies no longer exist.
+    """Report rows as lost if they were moved after the time that Tiering's metadata was restored to, and are gone.
 
-    Their number survives only in the high-water mark (the move counter) of `origin`, the store that the rows were
-    written to. `found_rows` is the number of moved rows that are accounted for. Rows that were counted twice can hide a
-    loss.
+    The number of moved rows survives only in a counter in `origin`, the database that the application writes to.
+    `found_rows` is the number of moved rows that are accounted for. Rows that were counted twice can hide a loss.
     """
     mark = abandoned_mark(run.stores, origin) if run.is_ahead(origin) else None
     own_losses = [loss for loss in run.losses if loss.dataset == run.dataset.name]

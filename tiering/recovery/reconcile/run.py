@@ -1,4 +1,4 @@
-"""The state and ledger operations that the reconciliations of tables and of collections share.
+"""The state and metadata updates that `tiering reconcile` uses for both tables and MongoDB collections.
 
 A unit is one time range of a dataset. The "abandoned history" is what happened after the time to which a store was
 restored.
@@ -35,20 +35,27 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 LOCK_WAIT_MS = 10 * LOCK_TIMEOUT_MS
 LOSS_ACTION = "reconcile-loss"
 RETURNED_ROWS_ACTION = "reconcile-rows"
-"""Audit actions that carry counts over from an interrupted run, whose repairs have removed the evidence for them."""
+"""The audit trail action that records how many rows a reconciliation copied back to the application's table.
+
+If the run is interrupted, the next run reads the count from there, because it can no longer be worked out from the
+data.
+"""
 
 
 @dataclass
 class ReconcileRun(ABC):
-    """Base class for reconciling one dataset with the ledger. `tables.py` and `documents.py` subclass it.
+    """Base class for correcting Tiering's metadata about one dataset after a restore.
+
+    `tables.py` and `documents.py` subclass it.
 
     Attributes:
-        found: how the stores differ from the ledger.
-        repairs, losses: the report, which all datasets append to.
-        units: the ledger's units by their start, as the repairs so far have left them, also in a dry run.
-        moving: the targets of the open moves, by the start of their unit.
-        trashed: every (store, location) that the ledger has ever superseded, and whether it was destroyed.
-        given_back: the rows that have returned from unknown trash to the hot table, also in interrupted runs.
+        found: The ways in which the databases and buckets were found to disagree with the metadata.
+        repairs, losses: The entries of the report, which all datasets append to.
+        units: The metadata of each time range, keyed by its start. It reflects the repairs so far, even in a dry run.
+        moving: The destination of each unfinished move, keyed by the start of its time range.
+        trashed: Every (store, location) that was ever recorded as an old copy, and whether that copy was deleted.
+        given_back: How many rows were copied from unrecorded old copies to the application's table, including by
+            earlier, interrupted runs.
     """
 
     hot_store: ClassVar[str]
@@ -87,24 +94,24 @@ class ReconcileRun(ABC):
 
     @abstractmethod
     def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
-        """Put a warm copy that is no longer authoritative in the trash."""
+        """Stop using a time range's outdated warm copy, and keep it until the cleanup job deletes it."""
 
     @abstractmethod
     def take_back_warm(self, untier: MoveRecord) -> bool:
         """Reinstate the warm copy that `tiering untier` had replaced; return False if that copy no longer exists."""
 
     def is_ahead(self, store: str) -> bool:
-        """Return whether a store has seen changes that the ledger does not have."""
+        """Return whether a database or bucket contains changes that Tiering's metadata has no record of."""
         return any(divergence.store == store and divergence.kind is DivergenceKind.AHEAD for divergence in self.found)
 
     def is_behind(self, store: str | None = None) -> bool:
-        """Return whether a store, or any store, lacks changes that the ledger has."""
+        """Return whether a database or bucket (any, if `store` is None) is older than Tiering's metadata."""
         return any(
             store in (None, divergence.store) and divergence.kind is DivergenceKind.BEHIND for divergence in self.found
         )
 
     def was_hot(self, store: str, unit: Unit) -> bool:
-        """Return whether a store was restored to a time before this unit was moved out of the hot tier."""
+        """Return whether a database was restored to a time before this time range's rows were moved out of it."""
         for divergence in self.found:
             if divergence.store == store and divergence.kind is DivergenceKind.BEHIND:
                 # Without a horizon, no unit of the dataset had moved at the store's point in time.
@@ -114,25 +121,28 @@ class ReconcileRun(ABC):
         return False
 
     def has_expired(self, unit: Unit) -> bool:
-        """Return whether a unit's retention period has ended, and no legal hold protects it."""
+        """Return whether a time range's retention period has ended, and no legal hold protects its rows."""
         if not is_past_retention(self.dataset, unit, self.now):
             return False
         return not read_holds(self.stores, self.dataset).reason_for(unit)
 
     @cached_property
     def units_with_trash(self) -> set[datetime]:
-        """The start times of the units for which a move has left an old copy in the trash."""
+        """The start of each time range for which an old copy from before a move is still kept for undo."""
         return {item.begin for item in self.stores.ledger.trash(self.dataset.name) if item.move_id}
 
     @cached_property
     def first_sources(self) -> set[str]:
-        """The trash locations left by hot-to-warm moves, which hold the earliest version of each row."""
+        """The locations of the old copies that moves from the hot to the warm tier kept for undo.
+
+        These copies hold the earliest version of each row.
+        """
         with self.transaction() as connection:
             return first_sources(connection, self.dataset.name)
 
     @cached_property
     def untier_moves(self) -> dict[datetime, MoveRecord]:
-        """The `untier` move of each unit that has been hot ever since, keyed by the unit's start time."""
+        """The `tiering untier` moves whose rows have stayed in the hot tier since, keyed by the time range's start."""
         moves = self.stores.ledger.moves(self.dataset.name, (State.COMMITTED, State.RECLAIMED))
         last_moves = {}
         for move in moves:
@@ -145,9 +155,9 @@ class ReconcileRun(ABC):
         }
 
     def undone_sources(self, origin: str) -> set[str]:
-        """Return the trash locations that undos copied back to the hot tier, if a restore may have lost those rows.
+        """Return the locations of old copies whose rows `tiering undo` put back, but a restore may have removed again.
 
-        The set is empty unless the store `origin` is behind the ledger.
+        The set is empty unless the database `origin` was restored to an earlier time than Tiering's metadata.
         """
         with self.transaction() as connection:
             return undone_sources(connection, self.dataset.name) if self.is_behind(origin) else set()
@@ -176,14 +186,14 @@ class ReconcileRun(ABC):
 
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
-        """Open a transaction of the ledger."""
+        """Open a transaction in the database that holds Tiering's metadata."""
         with self.stores.warm.transaction("reconcile", self.dataset.name, lock_timeout_ms=LOCK_WAIT_MS) as connection:
             yield connection
 
     def replace_unit(self, unit: Unit, new: UnitRecord | None, text: str) -> None:
-        """Record `new` as the unit's current copy, or mark the unit as hot if `new` is None.
+        """Record `new` as the current copy of a time range, or record the range as hot if `new` is None.
 
-        The unit's previous table or file goes to the trash.
+        The time range's previous table or file is kept for two weeks, and then deleted by the cleanup job.
         """
         # A dry run updates the units in memory too, so that its later decisions are those of a real run.
         old = self.units.pop(unit.begin, None)
@@ -211,20 +221,20 @@ class ReconcileRun(ABC):
             append_audit(connection, self.actor, "reconcile-unit", self.dataset.name, unit.begin, details)
 
     def reload_unit(self, unit: Unit) -> None:
-        """Read a unit again, after an undo has changed it."""
+        """Read a time range's metadata from the database again, after an undo has changed it."""
         self.units.pop(unit.begin, None)
         self.moving.pop(unit.begin, None)
         if record := self.stores.ledger.unit(unit.dataset, unit.begin):
             self.units[unit.begin] = record
 
     def cancel_move(self, unit: Unit) -> None:
-        """Cancel a unit's unfinished move, which had already completed under the same names before the restore."""
+        """Cancel a time range's unfinished move, because that move had already finished before the restore."""
         if self.moving.pop(unit.begin, None) is not None and not self.dry_run:
             with self.transaction() as connection:
                 cancel_move(connection, unit)
 
     def expire_unit(self, record: UnitRecord) -> None:
-        """Mark a unit as expired, because the cleanup had already deleted its copy before the restore."""
+        """Record a time range as expired, because its retention period is over and its data is already gone."""
         last = UnitRecord(
             record.unit,
             Tier.EXPIRED,
@@ -238,15 +248,15 @@ class ReconcileRun(ABC):
         self.replace_unit(record.unit, last, "recorded as expired: its retention is over, and its copy is gone")
 
     def trash_name(self, connection: Connection, unit: Unit) -> str:
-        """Return an unused name for a table of the unit in the trash."""
+        """Return an unused table name under which an old copy of a time range can be kept until it is cleaned up."""
         return partitions.trash_table(unit, new_move_id(connection), "kept")
 
     def put_in_trash(self, connection: Connection, unit: Unit, store: str, location: str, size_bytes: int = 0) -> None:
-        """Put a copy in the trash for two weeks."""
+        """Record a table, collection or file as an old copy that the cleanup job will delete in two weeks."""
         trash.put_in_trash(connection, unit, store, location, size_bytes, self.now, UNUSUAL_KEEP)
 
     def correct_trash(self, store: str, exists: Callable[[str], bool], skipped: Collection[str] = ()) -> None:
-        """Correct the ledger's record of which superseded copies in a store still exist, for `undo` and the sweep."""
+        """Correct Tiering's record of which old copies still exist in a store. Undo and the cleanup job rely on it."""
         if not self.found:
             return
         with self.transaction() as connection:

@@ -1,7 +1,8 @@
-"""Reconcile the ledger with a PostgreSQL table's stored rows after a restore or a failover.
+"""Correct Tiering's metadata about a PostgreSQL table after a restore or a failover, for `tiering reconcile`.
 
-Rows are written to the hot database, so its point in time is the truth. With one database the ledger is at the same
-point, and only the lake can differ. With two, the hot database may be ahead of the ledger or behind it.
+The application writes to the hot database, so that database's state is taken as the truth. If the hot and warm tiers
+share a database, the metadata is at the same point in time, and only the files on S3 can differ. With two databases,
+the hot database may be newer or older than the metadata.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ CLOCK_SKEW = timedelta(seconds=1)
 
 
 class TableReconcileRun(ReconcileRun):
-    """Reconciles the ledger with the stored rows of one PostgreSQL table."""
+    """Corrects Tiering's metadata about one PostgreSQL table after a restore, and recovers misplaced rows."""
 
     hot_store = HOT_POSTGRES
 
@@ -72,7 +73,7 @@ class TableReconcileRun(ReconcileRun):
         return has_table
 
     def repair(self, objects: DatasetObjects) -> None:
-        """Recover each time range's rows from the trash and from S3, and correct the ledger to match."""
+        """Recover each time range's rows from old copies and from S3, and correct Tiering's metadata to match."""
         untiered.repair_untiered_units(self, objects)
         retired = _retired_tables(self)
         unsettled = objects.units_to_repair()
@@ -130,7 +131,7 @@ class TableReconcileRun(ReconcileRun):
             layout.reconcile_late_guard(self.stores, has_unseen_rows=has_unseen_rows)
 
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
-        """Record the file's columns that the ledger does not know as dropped columns, to reserve their field IDs."""
+        """Record a Parquet file's unknown columns as dropped, so that new columns cannot reuse their field IDs."""
         ids = {column.name: column.field_id for column in self.stored_columns()}
         with self.stores.warm.transaction("read columns of", self.dataset.name, read_only=True) as connection:
             history = column_history(connection, self.dataset.name)
@@ -160,12 +161,12 @@ class TableReconcileRun(ReconcileRun):
             put_columns(connection, self.dataset.name, known_columns(connection, self.dataset.name)[0], added)
 
     def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
-        """Detach the unit's warm table, and move it to the trash."""
+        """Detach a time range's table from the warm tier, and keep it until the cleanup job deletes it."""
         table = self.stores.warm_tables.take(connection, self.dataset, old, self.trash_name(connection, unit))
         self.put_in_trash(connection, unit, "warm", table, partitions.size_bytes(connection, table))
 
     def take_back_warm(self, untier: MoveRecord) -> bool:
-        """Reattach the warm table that `tiering untier` moved to the trash; return False if it no longer exists."""
+        """Reattach the warm table that `tiering untier` had set aside; return False if that table no longer exists."""
         stores = self.stores
         unit = untier.unit
         table = next((item for item in stores.ledger.trash(unit.dataset) if item.move_id == untier.move_id), None)
@@ -183,10 +184,10 @@ class TableReconcileRun(ReconcileRun):
 
 
 def _resolve_overlaps(run: ReconcileRun) -> None:
-    """Resolve overlapping time ranges by turning the newer range's rows into late rows.
+    """Resolve overlapping time ranges, by queueing the newer range's rows to be merged into the older range.
 
-    A later merge adds those rows to the older unit. Earlier releases created such overlaps: they put late rows into
-    UTC-aligned partitions and units, even if the existing units had other bounds.
+    Earlier releases created such overlaps. They put rows that arrived after a move into UTC-aligned time ranges, even
+    if the existing ranges had other bounds.
     """
     name = run.dataset.name
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
@@ -220,7 +221,7 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
 
 
 def _repair_cold_unit(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> None:
-    """Repair a unit that has a missing or an unknown object."""
+    """Repair a time range whose Parquet file is missing, or that has a Parquet file that Tiering has no record of."""
     record = run.units.get(begin)
     if record is None or not objects.is_missing(record):
         # An unknown object may have the very changes that a restore was meant to remove. It is taken back only if the
@@ -257,7 +258,7 @@ def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: d
 
 
 def _count_rows(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
-    """Count the rows of a table of the hot database, or a unit's rows in it; 0 if there is no such table."""
+    """Count the rows of a table in the hot database, optionally within one time range; 0 if the table is missing."""
     with run.stores.hot.transaction("count", table, read_only=True) as connection:
         where = partitions.unit_condition(unit, run.dataset) if unit else None
         if run.dataset.parent and table == run.dataset.table:
@@ -268,7 +269,11 @@ def _count_rows(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
 
 
 def _convert_to_late_rows(run: ReconcileRun, begins: set[datetime]) -> None:
-    """Turn the hot partitions of these units into late rows, which take precedence over the units' other copies."""
+    """Queue the rows of these time ranges' hot partitions to be merged with the rows that were already moved.
+
+    The rows go to the partition for late rows, whose contents take precedence over moved copies. `begins` has the start
+    of each time range.
+    """
     name = run.dataset.name
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
         parts = [part for part in partitions.list_hot_and_sealed(connection, run.dataset) if part.begin in begins]
@@ -291,10 +296,10 @@ def _convert_to_late_rows(run: ReconcileRun, begins: set[datetime]) -> None:
 
 
 def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
-    """List the hot database's trash tables that may hold the only copy of their rows, latest first.
+    """List the old tables in the hot database that may hold the only copy of their rows, newest first.
 
-    They come from moves that the ledger has no record of, or that were undone. Each item is (move ID, unit, table
-    name).
+    They were set aside by moves that Tiering's metadata has no record of, or that were undone. Each item is (move ID,
+    time range, table name).
     """
     undone = run.undone_sources(HOT_POSTGRES)
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
@@ -308,7 +313,7 @@ def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
 
 
 def _keep_delete_trash(run: ReconcileRun) -> None:
-    """Register the trash tables of unrecorded deletes and updates for cleanup, without restoring their rows."""
+    """Schedule the cleanup of tables that unrecorded deletes and updates kept for undo. Their rows are not restored."""
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
         names = sorted(name for name in trash_tables(connection) if ("hot", name) not in run.trashed)
     for name in names:
@@ -322,7 +327,7 @@ def _keep_delete_trash(run: ReconcileRun) -> None:
 
 
 def _restore_retired_rows(run: ReconcileRun, unit: Unit, table: str, *, is_needed: bool) -> None:
-    """Copy a retired table's rows back to the late partition if they are needed, and record it as trash."""
+    """Schedule the cleanup of a table that a move had set aside, first copying its rows back if `is_needed`."""
     record = run.units.get(unit.begin)
     is_needed = is_needed and not (record and record.tier is Tier.EXPIRED and run.has_expired(unit))
     count = _count_rows(run, table) if is_needed else 0

@@ -22,9 +22,10 @@ _LAG_MAX = timedelta(hours=1)
 
 
 def reconcile_after_failover(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled | None:
-    """Reconcile if a failover explains every divergence and a dry run is harmless; otherwise return None.
+    """Correct Tiering's metadata automatically after a PostgreSQL failover, if that is safe; otherwise return None.
 
-    A restore is left to a person, who alone knows whether another store is still to be restored.
+    It is safe if a failover explains every mismatch, and a dry run shows that no rows would be lost or erased. A
+    restore is left to a person, who alone knows whether another system still has to be restored.
     """
     divergences = find_divergences(stores)
     if not all(_follows_failover(stores, divergence) for divergence in divergences):
@@ -54,7 +55,7 @@ def reconcile_after_failover(stores: Stores, now: datetime, actor: str, erase_ag
 
 
 def _follows_failover(stores: Stores, divergence: Divergence) -> bool:
-    """Return whether a disagreement between a store and the ledger is explained by a standby's promotion."""
+    """Return whether a PostgreSQL failover explains a mismatch between a database and Tiering's metadata."""
     if divergence.kind is DivergenceKind.AHEAD:
         promoted_at = read_promotion_time(stores.warm)
     elif (divergence.store, divergence.kind) == (HOT_POSTGRES, DivergenceKind.BEHIND):

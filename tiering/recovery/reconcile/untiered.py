@@ -19,10 +19,10 @@ from tiering.stores.ledger.takeover import mark_undone
 def repair_untiered_units(
     run: ReconcileRun, objects: DatasetObjects, salvage: Callable[[Unit], int] = lambda unit: 0
 ) -> None:
-    """Revert each `tiering untier` whose rows were lost when the hot store was restored.
+    """Revert each `tiering untier` whose returned rows were lost when the application's database was restored.
 
-    The time ranges remain marked as kept, so `tiering untier` can be repeated. If a unit's previous copy is gone,
-    `salvage` recovers what it can from older trash, and returns the row count.
+    The time ranges stay excluded from moves, so `tiering untier` can be repeated. If a time range's previous copy is
+    gone, `salvage` recovers what it can from older copies, and returns the row count.
     """
     store = run.hot_store
     if not run.is_behind(store):
@@ -41,7 +41,10 @@ def repair_untiered_units(
 
 
 def _report_loss(run: ReconcileRun, untier: MoveRecord, found_rows: int) -> None:
-    """Report a unit whose untiered copy is gone. `found_rows` of its rows came back from the trash of earlier moves."""
+    """Report the loss of rows that `tiering untier` had returned, and whose moved copy has since been deleted.
+
+    `found_rows` of these rows were recovered from the old copies of earlier moves.
+    """
     text = (
         "this time range was untiered after the time to which the hot store was restored, and the cleanup has "
         "deleted its other copy"

@@ -25,7 +25,7 @@ def is_unavailable(url: SecretStr) -> bool:
 
 
 def trash_tables(connection: Connection) -> set[str]:
-    """List the tables in the trash schema."""
+    """List the tables in the schema `tier_trash`, where Tiering keeps old copies for undo."""
     statement = "SELECT tablename FROM pg_tables WHERE schemaname = 'tier_trash'"
     return {f"tier_trash.{name}" for (name,) in fetch(connection, statement)}
 

@@ -31,10 +31,14 @@ from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
 SUMMARY = "summary"
 SUMMARY_LENGTH_MAX = 200
-"""The length limit for the `SUMMARY` column or field, whose value a report shows instead of the row count."""
+"""The maximum length of the `summary` value that a test query may return for the recovery test's report."""
 
 _REJECTED_STATES = ("0A", "21", "22", "3F", "42", READ_ONLY)
-"""SQLSTATEs: not supported, too many rows, a bad value, no such schema, a syntax error or unknown name, a write."""
+"""The SQLSTATE prefixes that mean that a test query itself is wrong, rather than the restored server.
+
+They stand for an unsupported feature, too many rows, a bad value, an unknown schema, a syntax error or unknown name,
+and a write.
+"""
 
 _CANCELLED = "57014"
 _MILLISECONDS_MAX = 2**31 - 1
@@ -97,14 +101,17 @@ def query_postgres(
 
 
 def limited_query(text: str, rows_max: int) -> str:
-    """Make a SELECT a subquery with a limit. Any other statement, or several, then become a syntax error."""
+    """Wrap a SELECT in a subquery with a LIMIT. This also turns any other kind of statement into a syntax error."""
     return f"SELECT * FROM (\n{text.rstrip('; ')}\n) AS probe LIMIT {rows_max}"
 
 
 def query_mongo(
     database: MongoDatabase, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False
 ) -> QueryAnswer:
-    """Run a `find` or `aggregate` command. MongoDB reads a missing collection as empty; only a dry run reports it."""
+    """Run a recovery test's MongoDB `find` or `aggregate` command, and count the results.
+
+    A missing collection counts as empty, except that a dry run raises NoCollection for it.
+    """
     with (
         map_errors("probe", database.name),
         _translate_mongo_errors(database.name, limit),
