@@ -1,10 +1,10 @@
-"""Abort a failover in which nothing was promoted.
+"""Cancel a failover that has not promoted any database yet, so that the old region stays the primary.
 
-    1. Append the abort to the failover's journal. From then on, no run of that failover requests a promotion.
-    2. Give the lease back to the old region, in a single write.
-    3. Lift its fences, as its guard would.
+1. Record the abort in the failover's progress log. From then on, no run of that failover requests a promotion.
+2. Give the lease, which decides which region is the primary, back to the old region in a single write.
+3. Allow writes to the old region's databases again.
 
-Each step is idempotent and allows writes only after the earlier ones, so a killed abort is simply run again.
+Each step is idempotent, and writes are allowed only after the earlier steps, so a killed abort is simply run again.
 """
 
 from __future__ import annotations
@@ -33,26 +33,26 @@ _OPERATION = "abort the failover to"
 
 @dataclass(frozen=True, slots=True)
 class FailoverAbort:
-    """The abort of the latest failover to a region."""
+    """Cancels the latest failover to a region, so that the old region stays the primary."""
 
     failover: Failover
 
     def plan(self) -> AbortPlan:
-        """Plan the abort without changing anything.
+        """Work out whether the failover can be aborted, without changing anything.
 
         Raises:
-            HeldError: there is no such failover.
+            HeldError: No failover to the target region is in progress.
         """
         journal = self._find_journal()
         return self._plan(journal, journal.entries())
 
     def run(self, plan: AbortPlan, fences: Sequence[WriteFence], approved_by: str, confirm: str, now: datetime) -> None:
-        """Abort the failover, and lift the old region's `fences`.
+        """Abort the failover, and allow writes in the old region again by lifting its `fences`.
 
         Raises:
-            HeldError: it is not approved, or a store was or may be promoted.
-            LeaseHeld: another failover has started.
-            TransientError: a store is unreachable; run it again.
+            HeldError: The abort is not approved, or a database was promoted or may still be promoted.
+            LeaseHeld: Another failover has started.
+            TransientError: A server is unreachable. Run the abort again.
         """
         lease = self.failover.lease
         journal = FailoverJournal(self.failover.lease.witness, plan.epoch)
@@ -78,7 +78,7 @@ class FailoverAbort:
         self.failover.announce(f"The failover to {plan.to} was aborted", text)
 
     def _find_journal(self) -> FailoverJournal:
-        """Find the journal of the latest failover to the target region.
+        """Find the progress log of the latest failover to the target region.
 
         That failover may be about to take the lease, may hold it, or may have been aborted already.
         """
@@ -123,7 +123,11 @@ class FailoverAbort:
         return plan_abort(entries, status, target, approval["old"], journal.epoch)
 
     def _await_fencing(self, plan: AbortPlan) -> None:
-        """Treat a region that may have been promoted like a lost primary: revoke its lease and wait."""
+        """Wait until the target region, which may have been promoted, can no longer accept writes.
+
+        The region is treated like a lost primary: its lease is revoked, and then it either confirms that its writes are
+        blocked, or the lease expires.
+        """
         lease = self.failover.lease
         if (tenure := lease.current_tenure()) and tenure.epoch == plan.epoch:
             lease.revoke(tenure, plan.old)
@@ -145,7 +149,7 @@ class FailoverAbort:
 def abort_failover(
     settings: Settings, to: str, approved_by: str, confirm: str, report: Callable[[str], None], *, dry_run: bool
 ) -> AbortPlan:
-    """Plan and run the abort of the failover to a region, or without `to` of the failback."""
+    """Abort the failover to the region `to`, or the failback to the policy's primary region if `to` is empty."""
     policy = read_region_policy(settings.policies)
     abort = FailoverAbort(open_failover(settings, policy, to or policy.primary, report))
     plan = abort.plan()

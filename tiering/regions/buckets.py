@@ -1,4 +1,4 @@
-"""Pair the buckets of two regions for the mirror."""
+"""Match each S3 bucket of one region with the bucket in another region to which it is mirrored."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tiering.stores.objects.ownership import UNKNOWN_OWNER, require_own_bucket
 from tiering.stores.ports import Bucket, ObjectStat, ObjectStore
 
 MIRROR_PREFIX = ".tiering-mirror/"
-"""The prefix of the mirror's deletion records in the target bucket. It is never copied."""
+"""The key prefix under which the mirror records pending deletions in the target bucket. It is never mirrored."""
 
 _SETTINGS = {"lake": "lake_bucket", "files": "files_bucket", "backups": "backup_bucket"}
 
 
 @dataclass(frozen=True, slots=True)
 class BucketPair:
-    """A bucket and its mirror.
+    """A source bucket, and the bucket in another region to which it is mirrored.
 
     Attributes:
-        name: lake, files or backups.
-        region: the target's region.
-        excluded: key prefixes that are not copied.
+        name: What the buckets contain: `lake` (Parquet files), `files` or `backups`.
+        region: The name of the region that has the target bucket.
+        excluded: Objects whose keys start with one of these prefixes are not copied.
     """
 
     name: str
@@ -47,11 +47,11 @@ class BucketPair:
 
 @dataclass
 class BucketPairs:
-    """The buckets that can be mirrored to a region.
+    """The buckets that can be mirrored to a region, and the problems with those that cannot.
 
     Attributes:
-        problems: by name, why a bucket that the region should have cannot be mirrored.
-        warnings: about buckets whose owner is unknown.
+        problems: For each bucket that the region should have but that cannot be mirrored, the reason.
+        warnings: Messages about target buckets whose owning account could not be determined.
     """
 
     usable: list[BucketPair] = field(default_factory=list)
@@ -60,9 +60,10 @@ class BucketPairs:
 
 
 def find_pairs(regions: RegionConfiguration, source: str, target: str) -> BucketPairs:
-    """Pair the source region's buckets with the target's, and check which pairs can be mirrored.
+    """Match the source region's buckets with the target region's, and check which can be mirrored.
 
-    A witness region without a database needs only the buckets that its settings file lists.
+    A region that has no database and only records which region is the primary (the witness) needs only the buckets that
+    its settings file lists.
     """
     pairs = BucketPairs()
     remote = regions.places[target]
@@ -85,7 +86,10 @@ def find_pairs(regions: RegionConfiguration, source: str, target: str) -> Bucket
 
 
 def _pair_buckets(origin: RegionSettings, remote: RegionSettings, region: str) -> Iterator[BucketPair]:
-    """Pair the buckets of two regions. A backup directory is never a target: it is mounted only in its own region."""
+    """Match the buckets of the region `origin` with those of the region `remote`.
+
+    A backup directory is never used as a target, because it is mounted only in its own region.
+    """
     if remote.s3_url:
         yield BucketPair(
             "lake",
@@ -107,7 +111,11 @@ def _pair_buckets(origin: RegionSettings, remote: RegionSettings, region: str) -
 
 
 def unmirrored_reason(name: str, origin: RegionSettings, remote: RegionSettings) -> str | None:
-    """Return why `remote` has no mirror of a bucket; None if both regions share backups at a separate endpoint."""
+    """Explain why the region `remote` has no mirror of the bucket `name`.
+
+    Return None if no mirror is needed, because both regions keep their backups in the same bucket on a separate S3
+    server.
+    """
     if name == "backups" and remote.backup_dir:
         return "the region's backup location is a directory, to which the mirror cannot copy"
     if name == "backups" and is_same_location(open_backup_location(origin), open_backup_location(remote)):

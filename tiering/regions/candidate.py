@@ -1,4 +1,4 @@
-"""The stores of the region that a failover promotes: how each is promoted, and verified by a first write."""
+"""Promote the servers of the region that takes over in a failover, and check each one with a test write."""
 
 from __future__ import annotations
 
@@ -33,19 +33,20 @@ from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats
 RETRY_SECONDS = 0.5
 BEATS_TO_READ = 60
 TRIES = 60
-"""Attempts at the first write: a Redis Cluster needs some time to agree on its new masters."""
+"""How often the test write after a promotion is tried. Redis Cluster needs time to agree on its new masters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """The stores of the region to promote.
+    """The servers of the region that a failover makes the new primary, with the functions that promote them.
 
     Attributes:
-        promote: promotes each database; idempotent.
-        ledgers: the heartbeats of each store, reached the way applications reach it.
-        settle: work that can wait until applications are served again.
-        manual: for each database that a person promotes, whether that is done.
-        cache: promotes the cache and verifies it with a heartbeat. Its failure is only a warning.
+        promote: For each database, an idempotent function that promotes it.
+        ledgers: For each database or bucket, an object that writes and reads heartbeats (small test records). These
+            objects connect in the same way as applications do.
+        settle: A function that does the work that can wait until applications are served again.
+        manual: For each database that a person must promote, a function that returns whether this has been done.
+        cache: A function that promotes Redis and checks it with a test write. Its failure only causes a warning.
     """
 
     promote: Mapping[str, Callable[[], None]]
@@ -59,7 +60,10 @@ class Candidate:
 def open_candidate(
     settings: Settings, policy: RegionPolicy, to: str, *, is_planned: bool = False
 ) -> Iterator[Candidate]:
-    """Open the stores of the region to promote. `is_planned`: the old primary is up and hands over gracefully."""
+    """Connect to the servers of the region `to`, which a failover is about to promote.
+
+    `is_planned` means that the old primary is still running and hands over gracefully.
+    """
     region = load_all_region_settings(settings, policy).get(to)
     if region is None:
         raise errors.SettingsError(
@@ -156,10 +160,10 @@ def retry_on_conflict(action: Callable[[], None]) -> None:
 
 
 def verify_writable(ledger: BeatLedger, beat: Beat) -> None:
-    """Verify that a store accepts writes: start a new heartbeat chain in it and read that back.
+    """Check that a database or bucket accepts writes, by writing the heartbeat `beat` and reading it back.
 
     Raises:
-        VerificationError: the store responds but does not return the heartbeat.
+        VerificationError: The server responds, but does not return the heartbeat.
     """
     for attempt in range(TRIES):
         try:

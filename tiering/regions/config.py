@@ -20,7 +20,10 @@ from tiering.stores.objects.client import TIMEOUT_SECONDS
 from tiering.stores.objects.opening import open_region_bucket
 
 SERVICE_TIMEOUT_SECONDS = 3
-"""The timeout of a service's lease requests. They are not retried, because the guard has to fence in time."""
+"""The timeout for a service's requests to read or renew the lease that decides which region is the primary.
+
+The requests are not retried, because `tiering guard` has to block writes before the lease expires.
+"""
 
 
 @dataclass(frozen=True)
@@ -39,11 +42,17 @@ class RegionConfiguration:
     places: dict[str, RegionSettings]
 
     def lease(self) -> RegionLease | None:
-        """Open the lease with a short timeout; None if the witness is not configured."""
+        """Open the lease that decides which region is the primary, with a short timeout.
+
+        Return None if the witness bucket, which stores the lease, is not configured.
+        """
         return open_lease(self.policy, self.places, TTL, SERVICE_TIMEOUT_SECONDS)
 
     def require_witness(self) -> None:
-        """Raise NotFound if the witness has no bucket. Some stores would create it on the first write."""
+        """Raise NotFound if the witness bucket, which records the primary region, does not exist.
+
+        Some S3 servers would otherwise create the bucket on the first write.
+        """
         witness = self.places[self.policy.witness]
         open_region_bucket(witness, witness.witness_bucket).require_bucket()
 
@@ -90,10 +99,13 @@ def read_region_policy(file: Path) -> RegionPolicy:
 
 
 def find_regions(settings: Settings) -> RegionPolicy | None:
-    """Read the `regions:` section; None unless at least two regions are configured, counting the witness.
+    """Read the `regions:` section of the policy file, if at least two regions have settings.
+
+    The witness, which only records which region is the primary, counts as a region. With fewer than two regions, return
+    None.
 
     Raises:
-        PolicyError: it is invalid.
+        PolicyError: The `regions:` section is invalid.
     """
     policy = parse_regions(read_policies(settings.policies), str(settings.policies))
     return policy if policy and len(load_all_region_settings(settings, policy)) > 1 else None
@@ -109,7 +121,7 @@ def load_all_region_settings(settings: Settings, policy: RegionPolicy) -> dict[s
 def open_lease(
     policy: RegionPolicy, regions: Mapping[str, RegionSettings], ttl: timedelta, timeout_seconds: int = TIMEOUT_SECONDS
 ) -> RegionLease | None:
-    """Open the lease; None if the witness is not configured."""
+    """Open the lease that decides which region is the primary; return None if its bucket is not configured."""
     witness = regions.get(policy.witness)
     if witness is None or not witness.s3_url:
         return None

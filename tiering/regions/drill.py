@@ -1,10 +1,11 @@
-"""The failover drill: it runs the real failover code while the primary keeps serving.
+"""Test a failover with the real failover code, while the primary region keeps serving.
 
-It first checks that every replica is advancing, that the mirrors have every object, that a guard would fence the
-primary, and that the witness is writable. It then runs `Failover` with the primary treated as unreachable, a separate
-lease under `drill/` in the same buckets, and clones in place of the replicas.
+The test (a drill) first checks that every replica receives new writes, that the mirrored buckets have every object,
+that `tiering guard` would block writes on a lost primary, and that the witness bucket is writable. It then runs
+`Failover` with the primary treated as unreachable. That run uses a separate lease under `drill/` in the same buckets,
+and promotes temporary clones in place of the replicas.
 
-It never writes to the primary's stores, promotes a real replica, or repairs a defect.
+The test never writes to the primary's databases, promotes a real replica, or repairs a problem that it finds.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ DEFECTS_SHOWN_MAX = 10
 NOT_CLONED = "a clone of PostgreSQL was promoted; the MongoDB and Redis replicas are advancing and were not promoted"
 NOT_ATTEMPTED = StageOutcome("not attempted because of earlier defects", is_skipped=True)
 FILES = "application_data"
-"""The name of the file store, which receives only one heartbeat a minute.
+"""The name under which the bucket of application files is reported. It receives one heartbeat a minute.
 
-The drill does not wait for a new heartbeat there, because the objects are also compared one by one.
+The failover test does not wait for a new heartbeat in this bucket, because its objects are also compared one by one.
 """
 
 COMPONENTS = {
@@ -64,13 +65,13 @@ COMPONENTS = {
 
 @dataclass(frozen=True, slots=True)
 class _RegionDrill:
-    """The context of one drill.
+    """The regions and the shared objects that one failover test works with.
 
     Attributes:
-        old: the region that is treated as lost.
-        to: the region that would take over.
-        status: collects the status of all regions.
-        lease: the real lease, which the drill does not change.
+        old: The region that is treated as lost.
+        to: The region that would take over.
+        status: A function that collects the replication status of all regions.
+        lease: The real lease that decides which region is the primary. The test does not change it.
     """
 
     policy: RegionPolicy
@@ -82,7 +83,7 @@ class _RegionDrill:
 
 @dataclass(frozen=True, slots=True)
 class _PrefixedRecords:
-    """`RecordStore` under a prefix, which keeps them apart from the real ones."""
+    """A `RecordStore` that adds a prefix to all names, to keep a failover test's records apart from real ones."""
 
     records: RecordStore
     prefix: str
@@ -102,7 +103,10 @@ class _PrefixedRecords:
 
 
 class FailoverDrill:
-    """The stages of one failover drill, in the order of their definition. Defects go into the report."""
+    """One failover test. Call its methods in the order in which they are defined.
+
+    Each method is one stage of the test. The problems that the stages find are collected for `report`.
+    """
 
     def __init__(self, settings: Settings, drill: _RegionDrill, began_at: datetime) -> None:
         self._settings = settings
@@ -125,13 +129,13 @@ class FailoverDrill:
         return StageOutcome(f"{plural(len(self._lags), 'replica')} in {self._drill.to}", tuple(defects))
 
     def check_guard(self) -> StageOutcome:
-        """Check that a lost primary would be fenced."""
+        """Check that writes to the primary region would be blocked if that region were cut off."""
         with self._run.stage() as defects, self._run.phase("guard", self._drill.policy.witness, "witness_unwritable"):
             _check_guard(self._run, self._drill)
         return StageOutcome(f"the guard of {self._drill.old} renews its lease", tuple(defects))
 
     def find_mirrors(self) -> tuple[tuple[str, ...], StageOutcome]:
-        """Return the names of the mirrored buckets, and the stage's outcome. A missing mirror is a defect."""
+        """Return the names of the mirrored buckets, and this stage's outcome. A missing mirror fails the test."""
         run = self._run
         old = self._drill.old
         to = self._drill.to
@@ -149,7 +153,7 @@ class FailoverDrill:
         return StageOutcome("the mirror has every object", tuple(defects))
 
     def check_privileges(self) -> StageOutcome:
-        """Check the privileges and preconditions of a switchover, unless there are defects already."""
+        """Check the privileges and preconditions of a planned failover, unless an earlier stage has failed."""
         run = self._run
         drill = self._drill
         if run.defects:
@@ -160,7 +164,7 @@ class FailoverDrill:
         return StageOutcome("nothing prevents a switchover", tuple(defects))
 
     def fail_over(self) -> StageOutcome:
-        """Fail over to clones of the replicas, unless there are defects already. The clones are stopped again."""
+        """Fail over to temporary clones of the replicas and stop them again, unless an earlier stage has failed."""
         run = self._run
         drill = self._drill
         if run.defects:
@@ -172,16 +176,18 @@ class FailoverDrill:
         return StageOutcome(NOT_CLONED, tuple(defects))
 
     def report(self) -> DrillReport:
-        """Compare the measurements with the policy's limits."""
+        """Build the test's report, which compares the measured failover time and lag with the policy's limits."""
         return _build_report(self._run, self._drill, self._began_at, self._incident_at, self._lags, self._took)
 
 
 @contextmanager
 def open_drill(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Iterator[FailoverDrill | None]:
-    """Prepare to drill a failover from the current primary to the next region; None if no other region has databases.
+    """Prepare a test of a failover from the current primary region to the next region.
+
+    Yield None if no other region has databases.
 
     Raises:
-        SettingsError: the witness is not configured.
+        SettingsError: The witness bucket, which records the primary region, is not configured.
     """
     policy = find_regions(settings)
     if policy is None:
@@ -201,7 +207,7 @@ def open_drill(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Itera
 
 
 def drill_regions(settings: Settings, now: datetime, ttl: timedelta = TTL) -> DrillReport | None:
-    """Run all stages of a failover drill; see `open_drill`."""
+    """Run all stages of a failover test and return its report, or None if no other region has databases."""
     with open_drill(settings, now, ttl) as drill:
         if drill is None:
             return None
@@ -249,14 +255,14 @@ def _check_replicas(run: DrillFindings, drill: _RegionDrill, status: Picture) ->
 
 
 def _has_new_heartbeat(copy: Copy, baseline: datetime | None) -> bool:
-    """Return whether a replica has received a heartbeat written after the drill started."""
+    """Return whether a replica has received a heartbeat that was written after the failover test started."""
     if copy.reached is None or baseline is None:
         return False
     return copy.reached > baseline or (copy.reached == baseline and copy.store.partition("/")[0] == FILES)
 
 
 def _replica_defect(copy: Copy, baseline: datetime | None) -> tuple[str, str, str] | None:
-    """Return the defect that makes waiting for a replica pointless, if there is one."""
+    """Return the problem that makes it pointless to wait for a replica to catch up, or None."""
     subject = f"{copy.region}, {copy.store}"
     if copy.role is Role.SILENT:
         return "copy_silent", subject, copy.why_not
@@ -275,7 +281,11 @@ def _replica_defect(copy: Copy, baseline: datetime | None) -> tuple[str, str, st
 
 
 def _check_guard(run: DrillFindings, drill: _RegionDrill) -> None:
-    """Check that the witness enforces conditional writes, and that a guard would fence the primary."""
+    """Check that two regions cannot both become the primary.
+
+    The witness bucket must enforce conditional writes, and `tiering guard` must be running in the primary region, so
+    that it would block writes there.
+    """
     drill.lease.require_exclusive()
     tenure = drill.lease.current_tenure()
     if tenure is None:
@@ -349,11 +359,11 @@ def _fail_over(
 
 
 def _discard_message(*texts: str) -> None:
-    """Discard a message: a drill sends no failover notifications."""
+    """Discard a message, because a failover test must not send failover notifications."""
 
 
 def _with_region_lost(status: Picture, region: str) -> Picture:
-    """Mark all stores of a region as unreachable."""
+    """Return a copy of `status` in which all servers and buckets of `region` are marked as unreachable."""
 
     def mark_silent(copy: Copy) -> Copy:
         return replace(copy, role=Role.SILENT, reached=None, lag=None, why_not="treated as lost")

@@ -1,4 +1,4 @@
-"""Start the embedded stack in one region or several, with the roles that the witness has recorded."""
+"""Start the embedded servers in one region or several, as primaries or replicas according to the last failover."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ def _ignore_report(service: str, message: str) -> None:
 
 
 def start_stack(directory: Path, env: Path, region_count: int, report: Report) -> Stack:
-    """Start the servers that the policy uses and that are not external, and write their URLs to `env`."""
+    """Start the embedded servers that the policy needs, and write their URLs to the file `env`.
+
+    A server is not started if the user has configured an external one in its place.
+    """
     require_restored(directory)
     unused = find_unused_services(directory, env=env)
     external = find_given_services(directory, env) - unused
@@ -76,10 +79,11 @@ def _start_regions(stack: Stack, env: Path, external: Collection[str], report: R
 
 
 def start_embedded_regions(stack: Stack, policy: RegionPolicy, env: Path, report: Report = _ignore_report) -> None:
-    """Start a stack, the first backup region and the witness; write their addresses to `.env` and `.env.<region>`.
+    """Start the embedded servers of the primary region, the first backup region and the witness.
 
-    The region that holds the lease starts as the primary, and the other as its replica. The data of a replaced primary
-    may have writes that were never replicated, so it is moved aside first.
+    Their addresses are written to `.env` and `.env.<region>`. The witness is a bucket that records which region is the
+    primary. That region starts as the primary, and the other as its replica. The data of a replaced primary may contain
+    writes that were never replicated, so it is moved aside first.
     """
     tenure = _current_tenure(stack, policy, report)
     backup = RegionStack(stack, policy.backups[0], report)
@@ -108,10 +112,10 @@ def start_embedded_regions(stack: Stack, policy: RegionPolicy, env: Path, report
 
 
 def require_primary(stack: Stack, env: Path, report: Report = _ignore_report) -> None:
-    """Check that no other region has replaced a stack, before it is started as the primary.
+    """Check that no other region has taken over, before the embedded servers are started as the primary.
 
     Raises:
-        HeldError: another region holds the lease.
+        HeldError: Another region has become the primary.
     """
     if not stack.regions() or not env.exists():
         return
@@ -125,7 +129,10 @@ def require_primary(stack: Stack, env: Path, report: Report = _ignore_report) ->
 
 
 def _current_tenure(stack: Stack, policy: RegionPolicy, report: Report) -> Tenure | None:
-    """Start only the witness and read the lease; None if there is no witness or lease yet."""
+    """Start only the embedded witness server, and read from it which region is the primary.
+
+    Return None if there is no witness, or if no region has taken the lease yet.
+    """
     if not (stack.directory / REGIONS / policy.witness / "stack.json").exists():
         return None
     witness = WitnessStack(stack, policy.witness, report)

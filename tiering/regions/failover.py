@@ -1,9 +1,13 @@
-"""Failover to another region, in the steps LOOK, APPROVED, FENCED, DRAINED, PROMOTED, VERIFIED, OPEN and TOLD.
+"""Fail over to another region.
 
-`Failover` plans it and `FailoverRun` has the steps, which `run_switch` calls for the command, and `flows/regions.py` as
-tasks. Every step is idempotent, so any process can resume an interrupted failover. Progress that the stores do not show
-is recorded once in the witness bucket, in `journal.py`. No store is promoted until the old primary's lease is over and
-its databases reject writes. Until the first one is, `abort.py` can undo the failover.
+The steps are LOOK (plan), APPROVED, FENCED (block writes in the old region), DRAINED (let the replicas catch up),
+PROMOTED, VERIFIED (make a test write), OPEN (serve applications) and TOLD (notify). `Failover` makes the plan, and
+`FailoverRun` implements the steps. The command runs them through `run_switch`, and `flows/regions.py` runs them as
+Prefect tasks.
+
+Every step is idempotent, so any process can resume an interrupted failover. Progress that cannot be seen on the servers
+is recorded in the witness bucket; see `journal.py`. No server is promoted until the old primary's lease has ended and
+its databases reject writes. Until the first server is promoted, `abort.py` can undo the failover.
 
 A failover needs neither Prefect nor the lost region.
 """
@@ -42,7 +46,7 @@ from tiering.stores import activity
 from tiering.stores.operators.port import NotPromoted
 
 CACHE = "cache"
-"""Stands for Redis among the stores to promote."""
+"""The name that stands for Redis in the list of servers to promote."""
 
 RUN_LEASE = "failover-run"
 RUN_LEASE_EXPIRES_AFTER = timedelta(seconds=30)
@@ -50,16 +54,18 @@ RUN_LEASE_EXPIRES_AFTER = timedelta(seconds=30)
 
 @dataclass
 class Failover:
-    """One failover, from planning to notification.
+    """Plans and runs one failover to another region.
 
     Args:
-        to: the region to promote.
-        status: collects the status of the named regions; an unreachable one costs several seconds.
-        lease: its witness also stores the progress records.
-        report: receives a message after each step.
-        announce: sends the notification of completion, a title and a text; called once.
-        preflight: adds the obstacles that the status does not show to a plan.
-        seconds: the duration of each step that has ended.
+        to: The region that becomes the new primary.
+        status: A function that collects the replication status of the named regions. Each unreachable region costs
+            several seconds.
+        lease: The lease that decides which region is the primary. Its bucket also stores the failover's progress.
+        report: A function that receives a progress message after each step.
+        announce: A function that is called once, with a title and a text, to notify users that the failover is
+            complete.
+        preflight: A function that adds to a plan the problems that the replication status does not show.
+        seconds: The duration of each step that has ended.
     """
 
     policy: RegionPolicy
@@ -92,7 +98,10 @@ class Failover:
         return plan
 
     def unfinished_approver(self, tenure: Tenure) -> str:
-        """Return who approved an unfinished failover that has already fenced the old region; empty if there is none."""
+        """Return who approved an unfinished failover that has already blocked writes in the old region.
+
+        Return an empty string if there is no such failover.
+        """
         if not self.is_lease_taken(tenure) or FailoverJournal(self.lease.witness, tenure.epoch).read("told"):
             return ""
         return str(self.approval(tenure).get("by", ""))
@@ -105,24 +114,28 @@ class Failover:
         now: datetime,
         incumbent: IncumbentRegion | None = None,
     ) -> Switch:
-        """Run an approved plan, or resume an interrupted run.
+        """Run an approved failover plan, or resume an interrupted run.
 
-        With an `incumbent` this is a switchover: its writes are stopped, the replicas catch up, and nothing is lost.
+        `incumbent` is the old primary region, if it is still running. Its writes are then stopped and the replicas
+        catch up before they are promoted, so no data is lost.
 
         Raises:
-            HeldError: the plan cannot be run now; nothing was promoted.
-            LeaseHeld: the old primary's lease is not over.
-            TransientError: a store is unreachable; run it again.
+            HeldError: The plan cannot be run now. Nothing was promoted.
+            LeaseHeld: The old primary's lease has not ended yet.
+            TransientError: A server is unreachable. Run the failover again.
         """
         return FailoverRun(self, plan, candidate, approved_by, now, incumbent).run_steps()
 
     def approval(self, tenure: Tenure) -> dict[str, Any]:
-        """Return the approval record of the failover that gave the target region this lease term; empty if none."""
+        """Return the approval record of the failover that made the target region the primary for `tenure`.
+
+        Return an empty dictionary if there is no such failover.
+        """
         approval = FailoverJournal(self.lease.witness, tenure.epoch).read("approved")
         return approval if approval.get("to") == self.to else {}
 
     def is_lease_taken(self, tenure: Tenure | None) -> bool:
-        """Return whether an earlier run has fenced the old region and taken the lease for the new one."""
+        """Return whether an earlier run has blocked the old region's writes and given the new one the lease."""
         return tenure is not None and tenure.region == self.to and not tenure.is_revoked
 
     def end_step(self, step: Step, started_at: float) -> None:
@@ -166,7 +179,7 @@ class FailoverRun:
         self._lock = threading.Lock()
 
     def run_steps(self) -> Switch:
-        """Run all steps."""
+        """Run all steps of the failover in order, and return its result."""
         self.approve()
         self.fence()
         self.drain()
@@ -178,10 +191,10 @@ class FailoverRun:
 
     @property
     def promotion_rounds(self) -> tuple[tuple[str, ...], ...]:
-        """The order of promotion; the stores of one round are promoted in parallel.
+        """The servers to promote, in groups. The groups go in order, and one group's servers in parallel.
 
-        The first database goes alone, so that the failover can still be aborted if that is refused. So does each
-        database that a person promotes.
+        The first database is promoted alone, so that the failover can still be aborted if its promotion is refused.
+        Each database that a person must promote is also alone in its group.
         """
         manual = self._candidate.manual
         first, *others = sorted(self._candidate.promote, key=lambda store: store not in manual)
@@ -190,7 +203,7 @@ class FailoverRun:
 
     @property
     def stores_to_verify(self) -> tuple[str, ...]:
-        """The stores that must accept a write, once all are promoted."""
+        """The names of the databases and buckets that must accept a test write once all are promoted."""
         return tuple(ledger.name for ledger in self._candidate.ledgers)
 
     def approve(self) -> None:
@@ -226,7 +239,10 @@ class FailoverRun:
         self._end_step(Step.APPROVED)
 
     def fence(self) -> None:
-        """Revoke the old primary's lease, wait until it is over, check that writes have stopped, and take the lease."""
+        """Make sure that the old primary region accepts no more writes, and take the lease for the new region.
+
+        The old region's lease is revoked first, and the new region takes the lease only after the old one has ended.
+        """
         with self._suggest_abort_on_error():
             tenure = self._require_tenure()
             if not self._failover.is_lease_taken(tenure):
@@ -241,7 +257,7 @@ class FailoverRun:
             self._end_step(Step.FENCED)
 
     def drain(self) -> None:
-        """Record how far each replica has replicated. In a planned switchover, first wait until they have caught up."""
+        """Record how far each replica has replicated. In a planned failover, first wait until all catch up."""
         with self._suggest_abort_on_error():
             # A resumed run does not drain again, because the replicas may already be promoted.
             if self._incumbent and not self._journal.read("drained"):
@@ -251,7 +267,10 @@ class FailoverRun:
             self._end_step(Step.DRAINED)
 
     def promote(self, store: str) -> str:
-        """Promote one store of `promotion_rounds`. Return a warning if it is the cache, and was not promoted."""
+        """Promote one of the servers in `promotion_rounds`.
+
+        Return a warning if the server is Redis and could not be promoted, otherwise an empty string.
+        """
         warning = ""
         if store == CACHE:
             warning = self._try_cache_step(partial(self._candidate.cache, self._first_beat()))
@@ -264,7 +283,7 @@ class FailoverRun:
         return warning
 
     def verify(self, store: str) -> None:
-        """Check that a store accepts a write, the way that applications reach it."""
+        """Check that a promoted database or a bucket accepts a write, connecting as applications do."""
         verify_writable(next(ledger for ledger in self._candidate.ledgers if ledger.name == store), self._first_beat())
         self._end_store(Step.VERIFIED, store, set(self.stores_to_verify))
 
@@ -295,7 +314,7 @@ class FailoverRun:
         )
 
     def _stop_writes(self, incumbent: IncumbentRegion, tenure: Tenure | None) -> None:
-        """Fence an old primary that is up."""
+        """Block writes in an old primary region that is still running, and revoke its lease."""
         for store, is_done in incumbent.manual.items():
             task = f"Set default_transaction_read_only = on in the server parameters of {store} in {self._plan.old}"
             self._await_person(task, is_done)
@@ -307,7 +326,7 @@ class FailoverRun:
             self._lease.confirm_fenced(tenure)
 
     def _await_fence(self, tenure: Tenure | None) -> None:
-        """Wait until the guard of an unreachable primary has fenced it, or its lease has expired."""
+        """Wait until an unreachable primary region confirms that its writes are blocked, or its lease expires."""
         old_region = self._plan.old
         while tenure is not None and not (tenure.is_over or self._failover.is_lease_taken(tenure)):
             if not tenure.is_revoked:
@@ -331,9 +350,10 @@ class FailoverRun:
             )
 
     def _require_tenure(self) -> Tenure | None:
-        """Return the current term of the lease, which this failover is about to end or has itself begun.
+        """Return the current term of the primary-region lease, checking that it is the one this failover expects.
 
-        Raises HeldError if the failover was aborted, or if the lease has changed hands otherwise.
+        That is either the old region's term, which this failover is about to end, or the term that this failover has
+        begun. Raises HeldError if the failover was aborted, or if something else has transferred the lease.
         """
         tenure = self._lease.current_tenure(self._to)
         self._journal.require_active()
@@ -350,7 +370,7 @@ class FailoverRun:
         return tenure
 
     def _promote_first(self, store: str) -> None:
-        """Promote the first database, and record the request and its result for `abort.py`."""
+        """Promote the first database, recording the request and its result so that an abort can see them."""
         run = secrets.token_hex(8)
         is_manual = store in self._candidate.manual
         self._require_tenure()
@@ -416,7 +436,7 @@ class FailoverRun:
         return first_beat(f"region-{self._journal.epoch}", _new_chain_start(self._drained))
 
     def _end_store(self, step: Step, store: str, stores: set[str]) -> None:
-        """End a step when the last of its stores has finished it."""
+        """Record that `store` has finished a step, and end the step if all of `stores` have now finished it."""
         with self._lock:
             self._finished[step].add(store)
             if self._finished[step] == stores:
@@ -429,7 +449,7 @@ class FailoverRun:
 
 
 def _run_in_parallel(actions: Mapping[str, Callable[[], object]]) -> None:
-    """Run an action on every store in parallel. All have finished when this returns or raises."""
+    """Run the actions, one per server, in parallel. All have finished when this returns or raises."""
     if actions:
         with ThreadPoolExecutor(len(actions), "switch") as pool:
             for future in [pool.submit(action) for action in actions.values()]:
@@ -437,7 +457,10 @@ def _run_in_parallel(actions: Mapping[str, Callable[[], object]]) -> None:
 
 
 def _new_chain_start(drain_record: Mapping[str, Any]) -> datetime:
-    """Choose the start of the new heartbeat chain: the same in every run, and after all replicated beats."""
+    """Choose the time of the first heartbeat that is written in the new primary region.
+
+    The time is later than all replicated heartbeats, and is the same if the failover is run again.
+    """
     times = [datetime.fromisoformat(at) for at in (drain_record["at"], *drain_record["reached"].values()) if at]
     return max(times).replace(microsecond=0) + timedelta(seconds=1)
 
@@ -445,10 +468,10 @@ def _new_chain_start(drain_record: Mapping[str, Any]) -> datetime:
 def open_failover(
     settings: Settings, policy: RegionPolicy, to: str, report: Callable[[str], None], ttl: timedelta = TTL
 ) -> Failover:
-    """Prepare a failover to a region.
+    """Create the `Failover` to the region `to` from the settings, without starting it.
 
     Raises:
-        SettingsError: the witness is not configured.
+        SettingsError: The witness bucket, which records the primary region, is not configured.
     """
     lease = open_lease(policy, regions := load_all_region_settings(settings, policy), ttl)
     if lease is None:
@@ -473,20 +496,24 @@ def open_failover(
 def plan_switch(
     settings: Settings, policy: RegionPolicy, to: str | None, report: Callable[[str], None]
 ) -> tuple[Failover, SwitchPlan]:
-    """Plan a failover to a region. Without `to`, plan the failback, which is refused if it would lose data."""
+    """Plan a failover to the region `to`, or back to the policy's primary region if `to` is not given.
+
+    The plan for going back (a failback) is refused if it could lose data.
+    """
     failover = open_failover(settings, policy, to or policy.primary, report)
     plan = failover.plan()
     return failover, plan if to else refuse_if_lossy(plan)
 
 
 def run_switch(settings: Settings, failover: Failover, plan: SwitchPlan, approved_by: str, confirm: str) -> Switch:
-    """Run a plan that was approved with its confirmation phrase. If the old primary is up, this is a switchover.
+    """Run a failover plan that was approved with its confirmation phrase.
 
-    It ends by reconciling the new primary's stores, while applications are already served.
+    If the old primary is still running, it hands over without losing data. At the end, while applications are already
+    served, Tiering's metadata is corrected to match the data that reached the new region.
 
     Raises:
-        HeldError: the plan is not approved, or cannot be run now.
-        TransientError: a store is unreachable; running it again resumes the failover.
+        HeldError: The plan is not approved, or cannot be run now.
+        TransientError: A server is unreachable. Calling this function again resumes the failover.
     """
     with open_switch(settings, failover, plan, approved_by, confirm) as run:
         result = run.run_steps()
@@ -498,7 +525,10 @@ def run_switch(settings: Settings, failover: Failover, plan: SwitchPlan, approve
 def open_switch(
     settings: Settings, failover: Failover, plan: SwitchPlan, approved_by: str, confirm: str
 ) -> Iterator[FailoverRun]:
-    """Check the approval of a plan, and open the stores of both regions for its steps. Raises as `run_switch`."""
+    """Check that a failover plan is approved, connect to both regions, and yield the steps to run.
+
+    Raises the same errors as `run_switch`.
+    """
     policy = failover.policy
     to = failover.to
     if not plan.refusals and (not approved_by or confirm != plan.phrase):
@@ -517,7 +547,10 @@ def open_switch(
 def open_approved_switch(
     settings: Settings, plan: SwitchPlan, approved_by: str, owner: str, report: Callable[[str], None]
 ) -> Iterator[FailoverRun]:
-    """Like `open_switch`, for a flow run whose plan has waited for its approval. Other runs are excluded."""
+    """Yield the steps of a failover for a Prefect flow run that has waited for its plan to be approved.
+
+    The failover is planned again first, and no other flow run can fail over at the same time.
+    """
     failover = open_failover(settings, read_region_policy(settings.policies), plan.to, report)
     with exclude_other_runs(failover, owner):
         fresh_plan = failover.plan()
@@ -528,12 +561,13 @@ def open_approved_switch(
 
 
 def exclude_other_runs(failover: Failover, owner: str) -> AbstractContextManager[BackupLease]:
-    """Hold a lease in the witness bucket that only one flow run can have. It ends when its holder dies.
+    """Hold a lock in the witness bucket, so that only one Prefect flow run fails over at a time.
 
-    The command and the guard do not take it: they must be able to resume a failover whose process hangs.
+    The lock expires when its holder dies. `tiering failover` and `tiering guard` do not take the lock, because they
+    must be able to resume a failover whose process hangs.
 
     Raises:
-        LeaseHeld: another run is failing over.
+        LeaseHeld: Another flow run is failing over.
     """
     witness = failover.lease.witness
     now = datetime.now(UTC)

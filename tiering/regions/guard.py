@@ -1,13 +1,15 @@
-"""The guard: it renews its region's lease, and fences the region when it cannot. This prevents split-brain.
+"""Prevent two regions from accepting writes at once (split-brain). This is `tiering guard`.
 
-    renewed     within `fence_after`: writes continue. Other regions wait for the lease's TTL, which is longer
-    lost        another region holds the lease, or it was revoked: fence at once, and confirm that in the witness
-    unknown     the witness and at least one other region are unreachable: fence when `fence_after` has passed
+The guard renews the lease that makes its region the primary. When it cannot, it fences the region, that is, blocks
+writes to the region's databases. The lease is stored in an S3 bucket called the witness. There are three cases:
 
-If the guard is killed or hangs, a second process (`FencingWatchdog`) fences the region at the same deadline.
-Deadlines use the local uptime, read before each renewal; clocks of different machines are never compared.
+- The lease was renewed within `fence_after`. Writes continue. Other regions wait for the lease's TTL, which is longer.
+- Another region holds the lease, or it was revoked. The guard fences at once, and confirms that in the witness.
+- The witness and at least one other region are unreachable. The guard fences when `fence_after` has passed.
 
-With `decide: automatic`, the guard of the next region also starts the failover (`take_over_if_due`).
+If the guard is killed or hangs, a second process (`FencingWatchdog`) fences the region at the same deadline. Deadlines
+use the local uptime, read before each renewal, so clocks of different machines are never compared. With `decide:
+automatic`, the guard of the next region also starts the failover (`take_over_if_due`).
 """
 
 from __future__ import annotations
@@ -44,20 +46,20 @@ FENCE_AFTER = timedelta(seconds=30)
 _RIGHTS_CHECK_SECONDS = 30.0
 _RETRY_SECONDS = 1.0
 _WITNESS_PRECISION_SECONDS = 2.0
-"""The uncertainty in a renewal's age, which is the difference of two whole-second S3 timestamps."""
+"""The possible error in the age of a lease renewal, which is computed from two whole-second S3 timestamps."""
 _DEADLINE_FORMAT = struct.Struct("<d")
 
 
 @dataclass(frozen=True)
 class GuardConfig:
-    """What a guard and its watchdog protect.
+    """The settings shared by `tiering guard` and its watchdog process, which block a region's writes.
 
     Attributes:
-        region: the region's name.
-        is_first: it becomes the primary if no region has ever held the lease.
-        fences: one for each of its stores.
-        report: receives messages for the operator.
-        fence_after: must be well below the lease's TTL.
+        region: The name of the region in which the guard runs.
+        is_first: Whether this region becomes the primary if no region has ever held the lease.
+        fences: For each of the region's servers, the object that blocks and allows its writes.
+        report: A function that receives messages for the operator.
+        fence_after: How long after the last lease renewal writes are blocked. It must be well below the lease's TTL.
     """
 
     region: str
@@ -69,7 +71,7 @@ class GuardConfig:
     fence_after: timedelta = FENCE_AFTER
 
     def fence(self) -> bool:
-        """Fence all stores, in parallel because one may hang; return whether all succeeded."""
+        """Block writes on all servers, in parallel because one may hang; return whether all succeeded."""
         problems: list[str] = []
 
         def block(fence: WriteFence) -> None:
@@ -96,11 +98,12 @@ def uptime_seconds() -> float:
 
 
 class LeaseGuard:
-    """Renews the lease, and fences its own region when it cannot.
+    """Renews the lease that makes this region the primary, and blocks the region's writes when it cannot.
 
     Args:
-        config: what it protects.
-        set_deadline: receives the uptime until which the region may write; see `FencingWatchdog.set_deadline`.
+        config: The region, its lease, and the servers whose writes are blocked.
+        set_deadline: A function that receives the machine uptime until which the region may write. See
+            `FencingWatchdog.set_deadline`.
     """
 
     def __init__(self, config: GuardConfig, set_deadline: Callable[[float], None]) -> None:
@@ -121,7 +124,7 @@ class LeaseGuard:
             stop.wait(self._config.renew_every.total_seconds())
 
     def check(self) -> None:
-        """Renew the lease once, or fence the region."""
+        """Renew the lease once. Block this region's writes if the lease is lost or its renewal is overdue."""
         # Read the clock before the renewal, so that a slow response cannot move the deadline past the lease's expiry.
         started_at = uptime_seconds()
         config = self._config
@@ -204,7 +207,10 @@ class LeaseGuard:
         self._set_state("primary", "the primary")
 
     def _confirm_lease(self, tenure: Tenure) -> None:
-        """Renew the lease again: this process may have been paused while another region took over."""
+        """Renew the lease again just before writes are allowed.
+
+        This process may have been paused since the last renewal, while another region took over.
+        """
         started_at = uptime_seconds()
         self._config.lease.renew(tenure)
         self._extend_deadline(started_at)
@@ -214,7 +220,7 @@ class LeaseGuard:
         self._set_deadline(self._until)
 
     def _renew(self) -> Tenure | None:
-        """Renew the lease if this region holds it; return the current tenure."""
+        """Renew the lease if this region holds it; return the lease's current term, whoever holds it."""
         config = self._config
         if self._tenure is None:
             tenure = config.lease.current_tenure()
@@ -244,7 +250,7 @@ class LeaseGuard:
 
 
 class FencingWatchdog:
-    """A child process that fences the region when its guard misses the deadline or exits.
+    """A child process that blocks the region's writes if `tiering guard` hangs or exits without a successor.
 
     Create it before any threads and connections, because it forks.
     """
@@ -263,11 +269,11 @@ class FencingWatchdog:
         os.close(reader)
 
     def set_deadline(self, deadline: float) -> None:
-        """Set the uptime until which the region may write."""
+        """Tell the watchdog to block the region's writes when the machine's uptime reaches `deadline` seconds."""
         os.write(self._pipe, _DEADLINE_FORMAT.pack(deadline))
 
     def detach(self) -> None:
-        """Leave the watchdog running: it fences at the deadline, unless another guard renews the lease."""
+        """Leave the watchdog running. It blocks writes at the deadline, unless a new guard renews the lease."""
         os.close(self._pipe)
 
 
@@ -325,9 +331,10 @@ def _is_guarded(config: GuardConfig, exited_at: float) -> bool:
 
 
 class RegionGuard(Service):
-    """The `tiering guard` service: the guard of this region, its watchdog, and automatic failover.
+    """The `tiering guard` service, which blocks this region's writes when it may no longer be the primary.
 
-    Create it before starting any thread, because it forks the watchdog.
+    The service also starts automatic failovers, if the policy asks for them. Create it before starting any thread,
+    because it forks a watchdog process.
     """
 
     def __init__(self, report: Reporter) -> None:
@@ -349,7 +356,7 @@ class RegionGuard(Service):
         self._guard = LeaseGuard(self._config, self._watchdog.set_deadline)
 
     def run(self, stop: threading.Event) -> None:
-        """Run until stopped. Afterwards the watchdog fences the region, unless another guard starts in time."""
+        """Run until stopped. The watchdog then blocks the region's writes, unless a new guard starts in time."""
         settings = self._regions.settings
         policy = self._regions.policy
         config = self._config
@@ -381,10 +388,13 @@ class RegionGuard(Service):
 
 
 def _own_settings(regions: RegionConfiguration) -> RegionSettings:
-    """Return the servers of this region only: a multi-host URL would fence whichever server is primary.
+    """Return settings that list only the servers of this region.
+
+    With a URL that has several hosts, the guard would block writes on whichever server is the primary, even in another
+    region.
 
     Raises:
-        SettingsError: there is no `.env.<this region>`, and a PostgreSQL URL has several hosts.
+        SettingsError: There is no `.env.<this region>` file, and a PostgreSQL URL has several hosts.
     """
     if region := load_region_settings(regions.settings, regions.own, is_own=False):
         return region

@@ -1,4 +1,4 @@
-"""The progress of one failover: write-once records in the witness bucket, under `failover/<epoch>/`."""
+"""Record the progress of one failover as write-once objects in the witness bucket, under `failover/<epoch>/`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class FailoverJournal:
         return entries
 
     def append_after(self, known_entries: Sequence[JournalEntry], entry: JournalEntry) -> bool:
-        """Append an entry, unless another was appended after `known_entries`; return whether it was."""
+        """Append an entry, unless another was appended after `known_entries`; return whether that worked."""
         return self.record_once(f"entry-{len(known_entries)}", lambda: asdict(entry)) == asdict(entry)
 
     def append(self, entry: JournalEntry) -> None:

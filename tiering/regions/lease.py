@@ -1,14 +1,19 @@
-"""The lease that decides which region is the primary: numbered epochs in a witness bucket outside those regions.
+"""The lease that decides which region is the primary.
 
-    taken      the epoch number is the fencing token: a region with a lower one must not write
-    renewed    every few seconds, by the region's guard (`guard.py`)
-    revoked    by the region that takes over; it can no longer be renewed
-    over       revoked, and its holder has confirmed fencing or the TTL has passed; only then can the next epoch start
+The lease is stored in the witness, an S3 bucket outside the regions that compete for it. Each term of a region as the
+primary has a number, the epoch, and goes through these states:
+
+- Taken. The epoch is the fencing token: a region with a lower epoch must not write.
+- Renewed, every few seconds, by `tiering guard` in that region (`guard.py`).
+- Revoked, by the region that takes over. The lease can then no longer be renewed.
+- Over. The lease is revoked, and either its holder has confirmed that writes are blocked or the TTL has passed. Only
+  then can the next epoch start.
 
 While the witness is unreachable, the primary may continue as long as the bucket of every other region accepts its
-renewals. A successor therefore revokes the epoch in the witness *and* in its own bucket, and waits for both.
+renewals. A region that takes over therefore revokes the epoch in the witness *and* in its own bucket, and waits for
+both.
 
-The lease only records the decision; `stores/fence.py` stops the writes.
+The lease only records the decision. `stores/fence.py` stops the writes.
 """
 
 from __future__ import annotations
@@ -44,14 +49,14 @@ _HINT = "To see which region is the primary, run `tiering regions`."
 
 @dataclass(frozen=True, slots=True)
 class Tenure:
-    """One region's term as the primary.
+    """One region's term as the primary region, from taking the lease until the next region takes it.
 
     Attributes:
-        epoch: its sequence number and fencing token.
-        token: a random identifier, unique even among tenures of one region.
-        is_revoked: it can no longer be renewed.
-        is_over: the next tenure may start.
-        silent_for: the time since the last renewal, by the witness's clock.
+        epoch: The sequence number of the term. A region whose epoch is not the newest must not write.
+        token: A random identifier, which is unique even among the terms of one region.
+        is_revoked: Whether the lease was revoked, so that it can no longer be renewed.
+        is_over: Whether the term has ended, so that the next region may take the lease.
+        silent_for: The time since the lease was last renewed, by the clock of the S3 server that stores it.
     """
 
     epoch: int
@@ -65,12 +70,14 @@ class Tenure:
 
 @dataclass(frozen=True)
 class RegionLease:
-    """The lease that all regions compete for.
+    """The lease that decides which region is the primary. Only the region that holds it may accept writes.
 
     Attributes:
-        witness: the witness bucket.
-        buckets: a bucket of each region that can become the primary, by region name.
-        ttl: how long a revoked epoch stays valid after its last renewal; guards fence earlier.
+        witness: The bucket that stores the lease.
+        buckets: For each region that can become the primary, one of its own buckets. The lease is renewed in these
+            buckets while the witness is unreachable.
+        ttl: How long a revoked lease stays valid after its last renewal. `tiering guard` blocks writes sooner than
+            that.
     """
 
     witness: RecordStore
@@ -78,13 +85,13 @@ class RegionLease:
     ttl: timedelta = TTL
 
     def current_tenure(self, region: str = "") -> Tenure | None:
-        """Return the latest tenure; None if the lease was never taken.
+        """Return the latest term of the lease, with the region that holds it; None if it was never taken.
 
         Args:
-            region: the successor; renewals in its bucket count too.
+            region: The region that wants to take over. Renewals that were written to its bucket count too.
 
         Raises:
-            NotFound: the record of the holder was deleted.
+            NotFound: The record that names the lease's holder was deleted.
         """
         epochs = _epoch_log(self.witness)
         epoch, objects = epochs.newest_epoch()
@@ -111,11 +118,13 @@ class RegionLease:
         return "" if CLOSED in objects else str(epochs.read(epoch, HELD)["owner"])
 
     def take(self, region: str, now: datetime, epoch: int = 0) -> Tenure:
-        """Take the lease for a region, as `epoch` or by default as the next one. Idempotent, also across processes.
+        """Make `region` the holder of the lease, with the term number `epoch` or by default the next number.
+
+        The call is idempotent, also across processes.
 
         Raises:
-            LeaseHeld: another region holds it, or may still act as if it did.
-            VerificationError: the witness has lost its records, so there could be two primaries.
+            LeaseHeld: Another region holds the lease, or may still act as if it did.
+            VerificationError: The witness bucket has lost its records, so there could be two primaries.
         """
         own_epochs = self._region_epochs(region)
         tenure = self.current_tenure()
@@ -178,11 +187,11 @@ class RegionLease:
         return tenure
 
     def require_exclusive(self) -> None:
-        """Check that the witness refuses to overwrite an object. Some servers accept If-None-Match and ignore it.
+        """Check that the witness bucket enforces conditional writes. Some servers ignore If-None-Match.
 
         Raises:
-            Unsupported: it does not, so two regions could take the same epoch.
-            TieringError: it is unreachable or not writable.
+            Unsupported: The bucket overwrites existing objects, so two regions could take the lease at once.
+            TieringError: The bucket is unreachable or not writable.
         """
         cause = "the witness bucket ignores conditional writes (If-None-Match), so two regions could become the primary"
         try:
@@ -205,11 +214,11 @@ class RegionLease:
         self._region_epochs(region).read_state(0)
 
     def revoke(self, tenure: Tenure, successor: str) -> None:
-        """Prevent further renewals of a tenure. Its region fences itself as soon as it notices.
+        """Revoke the lease, so that it cannot be renewed. Its region blocks writes as soon as it notices.
 
         Args:
-            tenure: as returned by `current_tenure`.
-            successor: the next primary, which may be the same region.
+            tenure: The term to end, as returned by `current_tenure`.
+            successor: The next primary region, which may be the same region.
         """
         own_epochs = self._region_epochs(successor)
         # The witness first: if it is unreachable, the primary must keep its renewals in the successor's bucket.
@@ -217,11 +226,11 @@ class RegionLease:
             epochs.close(tenure.epoch, secrets.token_hex(8))
 
     def confirm_fenced(self, tenure: Tenure) -> None:
-        """Record that the holder of a revoked tenure has stopped writing, so the successor need not wait."""
+        """Record that the holder of a revoked lease has stopped writing, so the next region need not wait."""
         _epoch_log(self.witness).put_once(tenure.epoch, _FENCED, b"{}", "")
 
     def record_fencing_obstacle(self, tenure: Tenure, obstacle: str) -> None:
-        """Record why the holder's guard could not fence its region. An empty text removes the record."""
+        """Record why the lease holder's guard could not block its region's writes. Empty text clears this."""
         epochs = _epoch_log(self.witness)
         self.witness.discard([epochs.epoch_prefix(tenure.epoch) + _CANNOT_FENCE])
         if obstacle:
@@ -239,14 +248,14 @@ class RegionLease:
             return ""
 
     def renew(self, tenure: Tenure) -> bool:
-        """Renew the lease. The renewal counts from the time before this call.
+        """Renew the lease. Callers must count the renewal from a time taken before this call.
 
         Returns:
-            True if the witness accepted it, False if all other regions did instead.
+            True if the witness bucket accepted the renewal, False if the buckets of all other regions did instead.
 
         Raises:
-            LeaseHeld: the tenure was revoked.
-            TieringError: the witness and at least one other region are unreachable.
+            LeaseHeld: The lease was revoked.
+            TieringError: The witness and at least one other region are unreachable.
         """
         try:
             if _renew_epoch(_epoch_log(self.witness), tenure.epoch):
@@ -269,10 +278,10 @@ class RegionLease:
         return False
 
     def publish_epoch(self, tenure: Tenure) -> None:
-        """Record the epoch in the other regions' buckets, so that a witness that loses it is detected.
+        """Copy the lease's term number to the other regions' buckets, to detect a witness that loses its data.
 
         Raises:
-            TieringError: a bucket is unreachable; retry later.
+            TieringError: A bucket is unreachable. Retry later.
         """
         for region, records in self.buckets.items():
             if region != tenure.region:
@@ -318,7 +327,10 @@ class RegionLease:
 
 
 def _renew_epoch(epochs: EpochLog, epoch: int) -> bool:
-    """Write a renewal, then check that the epoch is still open. Return False if this bucket has no record of it."""
+    """Write a lease renewal to one bucket, then raise LeaseHeld if the term `epoch` was revoked or replaced.
+
+    Return False if this bucket has no record of that term.
+    """
     # A successor closes the epoch and then reads the renewals. With the opposite order here, at least one of the two
     # sees the other's write.
     epochs.write_renewal(epoch, name := secrets.token_hex(8))

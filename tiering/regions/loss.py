@@ -42,15 +42,16 @@ Changes = Counter[tuple[int, int, str]]
 
 
 def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
-    """Count the changes in an old primary's data directory that its successor does not have.
+    """Count the row changes in an old primary's data directory that never reached the new primary.
 
     Args:
-        old_dir: the data directory; no server may be running on it.
-        servers: one of them must be its promoted standby, or a standby of that.
+        old_dir: The old primary's PostgreSQL data directory. No server may be running on it.
+        servers: The URLs of running servers. One must be the old primary's promoted standby, or a standby of that
+            server.
 
     Raises:
-        NotFound: none of the servers is, or the old WAL does not reach back to the fork.
-        PermanentError: `old_dir` is not a data directory.
+        NotFound: None of the servers descends from the old primary, or the old WAL does not reach back to the failover.
+        PermanentError: `old_dir` is not a PostgreSQL data directory.
     """
     tools = PgTools(find_postgres_bin())
     system_id = _IDENTIFIER.search(tools.run("pg_controldata", "-D", old_dir, subject=str(old_dir)))

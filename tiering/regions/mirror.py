@@ -1,12 +1,15 @@
-"""The mirror: replicates a region's buckets to other regions, byte for byte.
+"""Replicate a region's S3 buckets to other regions, byte for byte.
 
-It polls the end of the WAL, the oplog and the heartbeats while they grow. Everything else is found by comparing full
-listings; `plan/listing_interval.py` says how often. All state is in the target bucket, so the mirror can be killed and
-restarted.
+The mirror polls the folders of the WAL, the oplog and the heartbeats for new objects while those folders grow.
+Everything else is found by comparing full listings, as often as `plan/listing_interval.py` says. All state is in the
+target bucket, so the mirror can be killed and restarted.
 
-A deletion in the source is recorded in the target, and applied after an undo window if the object is still missing.
-An object that an erasure deleted is never copied, and is deleted in the target as soon as its successor is there.
-Compliance records are never deleted. The mirror needs no backup key: encrypted objects stay encrypted.
+When an object is deleted in the source, the mirror records that in the target. It deletes the copy only after the undo
+window, and only if the source object is still missing.
+
+An object that was deleted to erase personal data is never copied, and its copy is deleted as soon as the rewritten
+replacement is in the target. Compliance records are never deleted. The mirror needs no backup key, because encrypted
+objects stay encrypted.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ These objects are written again even into a bucket whose contents were lost.
 """
 
 _TAIL_KEYS = 32
-"""Polls overlap by this many keys, because parallel uploads of WAL appear out of order."""
+"""How many of a folder's last keys are listed again in each poll. Parallel WAL uploads appear out of order."""
 
 _DAY_SECONDS = 86_400
 _KEYS_PER_RECORD = 1_000
@@ -81,7 +84,7 @@ _PROBLEMS_MAX = 20
 
 @dataclass
 class _FolderTail:
-    """The end of a growing folder: its last keys in order, when it last grew, and when it is polled next."""
+    """The polling state of a folder that keeps growing: its last keys, when it last grew, and its next poll."""
 
     keys: list[str] = field(default_factory=list)
     active_at: float = 0.0
@@ -95,7 +98,10 @@ class _FolderTail:
 
 @dataclass
 class MirrorCounters:
-    """What a mirror has done since it started; `archived` objects cannot be copied now. Thread-safe."""
+    """Counts of what a bucket mirror has done since it started. Thread-safe.
+
+    `archived` is the number of objects that cannot be copied now, because they are in S3 Glacier Deep Archive.
+    """
 
     copied: int = 0
     copied_bytes: int = 0
@@ -119,20 +125,21 @@ class MirrorCounters:
             self.record_problem(problem)
 
     def record_problem(self, problem: str) -> None:
-        """Keep the text of a problem."""
+        """Add a message to `problems`, which keeps only the latest ones, without counting a failure."""
         with self._lock:
             self.problems = [*self.problems, problem][-_PROBLEMS_MAX:]
 
 
 class BucketMirror:
-    """Mirrors one bucket.
+    """Copies one S3 bucket to a bucket in another region, and keeps the copy up to date.
 
     Args:
-        pair: the source and the target.
-        undo_window: how long the target keeps an object that was deleted in the source.
-        scratch_dir: where large objects are spooled.
-        may_run: takes the time and how old its answer may be; False while another region is the primary.
-        interval_seconds: the longest pause between two comparisons.
+        pair: The source bucket and the target bucket.
+        undo_window: How long the target keeps an object that was deleted in the source.
+        scratch_dir: The directory in which large objects are stored temporarily while they are copied.
+        may_run: A function that returns False while another region is the primary. It receives the current Unix time,
+            and the maximum age in seconds of a cached answer.
+        interval_seconds: The longest pause between two comparisons of the full bucket listings.
     """
 
     def __init__(
@@ -218,10 +225,13 @@ class BucketMirror:
         return min(self._compare_at, now + short_delay, *(tail.due_at for tail in self._tails.values()))
 
     def catch_up(self, stop: threading.Event | None = None, now: float | None = None) -> int:
-        """Compare the full listings, copy what the target lacks, and apply deletions. Return the objects listed.
+        """Compare the full bucket listings, copy what the target lacks, and apply deletions that are due.
+
+        Return the number of objects that were listed in both buckets together.
 
         Raises:
-            TieringError: a bucket cannot be listed. A failed object is only counted, and retried in the next round.
+            TieringError: A bucket cannot be listed. A failure to copy one object is only counted, and the object is
+                retried in the next round.
         """
         now = now or time.time()
         if now >= self._retry_at:
@@ -292,15 +302,19 @@ class BucketMirror:
         tail.due_at = now + listing_interval.poll_pause(now - tail.active_at, period, self._interval)
 
     def compare(self, settled_before: datetime, *, read: bool = False) -> Iterator[MirrorDifference | None]:
-        """Compare every object; yield None for one that is equal or whose deletion awaits the undo window."""
+        """Compare each source object with its copy, and yield the difference, or None if there is none.
+
+        None is also yielded for an object that was deleted in the source and is kept in the target for the undo window.
+        """
         return compare_objects(
             self.pair.source, self.pair.target, self.pair.list_paired_objects(), settled_before, read=read
         )
 
     def _copy_marks_last(self, stop: threading.Event | None) -> Iterator[StatPair]:
-        """Copy every outdated object and yield the listed pairs, handling the high-water marks last.
+        """Copy every missing or outdated object, and yield each (source, copy) pair of the listing.
 
-        A mark implies that all earlier objects are present, so it must not be copied before them.
+        The high-water marks are copied last. A mark states that all earlier objects are present, so it must not arrive
+        before them.
         """
         failed_before = self.done.failed
         marks = []
@@ -334,7 +348,7 @@ class BucketMirror:
                 yield origin, copy
 
     def _count_unexpected_error(self, copying: Future[None]) -> None:
-        """Count an error that no store has raised, such as a full scratch disk, as a failed copy."""
+        """Count an unexpected error in a background copy, such as a full scratch disk, as a failed copy."""
         if error := copying.exception():
             self.done.add(problem=f"an object was not copied: {type(error).__name__}: {error}")
 
@@ -364,7 +378,10 @@ class BucketMirror:
             slots.release()
 
     def _change_class(self, origin: ObjectStat) -> None:
-        """Change a copy's storage class to that of its source, within the target. After a failure it stays valid."""
+        """Give an object's copy the same storage class as its source, without transferring it again.
+
+        If this fails, the copy stays valid in its old storage class.
+        """
         target = self.pair.target
         try:
             if (copy := target.stat(origin.key)).storage_class != origin.storage_class:
@@ -385,7 +402,7 @@ class BucketMirror:
             return source.copy_to(target, key, cast(IO[bytes], file), over=over)
 
     def _load_recorded_deletions(self) -> set[int]:
-        """Return the keys whose deletion is recorded, as hashes to save memory."""
+        """Return the keys that the target records as deleted in the source, as hashes to save memory."""
         if self._noted is None:
             notes = list(self._records.list_objects(_DELETIONS_PREFIX))
             self._noted = {hash(key) for note in notes for key in self._read_deletion_record(note.key)}
@@ -414,7 +431,10 @@ class BucketMirror:
             self._load_recorded_deletions().update(map(hash, batch))
 
     def _apply_deletions(self, now: float) -> None:
-        """Delete what has been missing in the source for the whole undo window. Locked objects are recorded again."""
+        """Delete the copies of objects that have been missing in the source for the whole undo window.
+
+        A copy that is under Object Lock stays, and a later comparison records its deletion again.
+        """
         cutoff = datetime.fromtimestamp(now, UTC) - self._undo_window
         for note in [note for note in self._records.list_objects(_DELETIONS_PREFIX) if note.modified_at <= cutoff]:
             keys = self._read_deletion_record(note.key)
@@ -432,7 +452,10 @@ class BucketMirror:
             self._load_recorded_deletions().difference_update(map(hash, keys))
 
     def _apply_erasures(self, keys: list[str]) -> None:
-        """Delete erased objects at once, unless their successor has yet to arrive in the target."""
+        """Delete the copies of objects that were erased for privacy, without waiting for the undo window.
+
+        A copy is kept for as long as the rewritten object that replaces it has not arrived in the target.
+        """
         source = self.pair.source
         target = self.pair.target
         due_keys = []
@@ -495,7 +518,10 @@ def open_mirrors(settings: Settings, source: str, target: str) -> list[BucketMir
 def open_mirror(
     regions: RegionConfiguration, pair: BucketPair, may_run: Callable[[float, float], bool] = lambda *_: True
 ) -> BucketMirror:
-    """Open a mirror with the policy's undo window, and by default a long interval if either bucket is on AWS."""
+    """Create the mirror for a pair of buckets, with the policy's undo window.
+
+    If either bucket is on AWS, which charges for listings, the buckets are by default compared much less often.
+    """
     now = datetime.now(UTC)
     settings = regions.settings
     is_billed = any(isinstance(bucket, Bucket) and is_aws(bucket.endpoint_url) for bucket in (pair.source, pair.target))

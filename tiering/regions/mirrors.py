@@ -114,7 +114,10 @@ class MirrorService(Service):
         self._finish_erasures()
 
     def _finish_erasures(self) -> None:
-        """Finish the erasures that could not reach a region. If the ledger is unreachable, the next call retries."""
+        """Finish erasing personal data in regions that were unreachable when the erasure ran.
+
+        If the database with Tiering's metadata is unreachable, the next call tries again.
+        """
         if not (self._is_primary and self._is_primary(time.time(), RELOAD_SECONDS)):
             return
         try:
@@ -167,7 +170,7 @@ class MirrorService(Service):
             self._report_once(str(exc))
 
     def _open(self) -> None:
-        """Add the mirrors that are not open yet. A bucket that cannot be used is reported, and stops no other."""
+        """Open the mirrors that are not open yet. An unusable bucket is reported and does not stop the others."""
         regions = read_regions(load_settings())
         if regions is None:
             return

@@ -1,7 +1,7 @@
-"""Check the privileges and preconditions of a failover before anything is fenced.
+"""Check the privileges and preconditions of a failover before any writes are blocked.
 
-The status already covers whether each replica can be promoted. These checks cover the other steps, and leave nothing
-behind but one test object in the witness.
+The replication status already shows whether each replica can be promoted. These checks cover the other steps. They
+leave nothing behind except one test object in the witness bucket.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The last step of a failover: reconcile the new primary's stores, whose replicas stopped at different points."""
+"""The last step of a failover: correct Tiering's metadata to match the data that reached the new region.
+
+This is needed because the region's replicas and mirrored buckets stopped at different points in time.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,10 @@ OLD_REGION_TIMEOUT_SECONDS = 10
 def reconcile_region(
     settings: Settings, policy: RegionPolicy, region: str, actor: str, report: Callable[[str], None]
 ) -> Reconciled | None:
-    """Reconcile a region's stores; this process may run in any region.
+    """Correct Tiering's metadata in the new primary region to match the data that was replicated there.
 
-    On failure, report the cause, hold back moves and the sweep, and return None.
+    This process may run in any region. On failure, report the cause, block data moves and the cleanup job until
+    `tiering reconcile` has run, and return None.
     """
     # Imported here, so that the failover itself does not wait for Arrow and Iceberg to load.
     from tiering.erasure.api import reapply_erasures

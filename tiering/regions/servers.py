@@ -1,6 +1,7 @@
-"""List a region's database servers, and choose how each is promoted and fenced (blocked from writes).
+"""List a region's database servers, and choose how to promote each one and how to block its writes (fence it).
 
-Tiering does this either directly or through the operator that the settings specify.
+Tiering does this either directly, or through the management software (the operator) that the settings name, such as
+Patroni or CloudNativePG.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ def manual_stores(region: RegionSettings) -> tuple[str, ...]:
 
 
 def open_promoter(region: RegionSettings, source: str) -> Promoter | None:
-    """Open the operator that must promote a PostgreSQL server; None if the server is promoted directly."""
+    """Open the management software, such as Patroni, through which a PostgreSQL server must be promoted.
+
+    Return None if Tiering promotes the server directly.
+    """
     try:
         promoter: Promoter | None = open_patroni(region, source) or _open_operator(region, source)
     except errors.SettingsError as exc:
@@ -65,7 +69,10 @@ class _ManualPromoter(Promoter):
 
 @dataclass
 class _OutOfReach(Promoter):
-    """An operator that this process is not configured to reach. It prevents promotion, but not status checks."""
+    """Stands in for database management software that this process is not configured to reach.
+
+    It makes a promotion fail with the settings error, but still lets status checks run.
+    """
 
     error: errors.SettingsError
     streams_log: bool = True
@@ -79,7 +86,7 @@ class _OutOfReach(Promoter):
 
 
 def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> WriteFence:
-    """Open the fence of one of a region's PostgreSQL servers."""
+    """Return the object that blocks and allows writes on one of a region's PostgreSQL servers."""
     name = f"postgresql/{source}"
     operator = _open_operator(region, source)
     if operator:
@@ -88,9 +95,9 @@ def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> Write
 
 
 def database_fences(region: RegionSettings) -> list[WriteFence]:
-    """Open the fences of a region's databases.
+    """Return the objects that block and allow writes on a region's PostgreSQL and MongoDB servers.
 
-    A manually promoted replica set needs none: its provider demotes the old primary.
+    A MongoDB replica set that is promoted manually needs none, because its provider demotes the old primary.
     """
     fences = [postgres_fence(region, source, url) for source, url in postgres_servers(region).items()]
     if "mongodb" not in region.manual_promotion:
@@ -99,14 +106,17 @@ def database_fences(region: RegionSettings) -> list[WriteFence]:
 
 
 def open_fences(regions: Mapping[str, RegionSettings], name: str) -> list[WriteFence]:
-    """Open the fences of a region's databases, and then that of its cache."""
+    """Return the objects that block and allow writes on a region's databases, followed by the one for Redis."""
     region = regions[name]
     is_shared = any(peer.redis_url for other, peer in regions.items() if other != name)
     return database_fences(region) + ([redis_fence(region, region.redis_url, is_shared)] if region.redis_url else [])
 
 
 def redis_fence(region: RegionSettings, url: SecretStr, is_shared: bool = True) -> WriteFence:
-    """Open the fence of a region's Redis. `is_shared`: another region has Redis too."""
+    """Return the object that blocks and allows writes on a region's Redis.
+
+    `is_shared` means that another region has Redis too.
+    """
     if group := open_elasticache(region):
         return RedisFence("redis/main", url, group.is_secondary)
     return RedisFence("redis/main", url, is_shared=is_shared)

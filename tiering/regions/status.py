@@ -46,7 +46,7 @@ Probes = Mapping[str, Callable[[], StoreObservation | None]]
 
 
 def collect_status(settings: Settings, policy: RegionPolicy, only: Sequence[str] = ()) -> Picture:
-    """Collect the status of all regions, or of those in `only`."""
+    """Collect the replication status of all regions, or only of the regions in `only`."""
     with open_probes(settings, policy) as probes:
         selection = {name: stores for name, stores in probes.items() if not only or name in only}
         status = poll_regions(policy, selection, datetime.now(UTC))
@@ -59,7 +59,7 @@ def collect_status(settings: Settings, policy: RegionPolicy, only: Sequence[str]
 
 @contextmanager
 def open_probes(settings: Settings, policy: RegionPolicy) -> Iterator[dict[str, Probes]]:
-    """Open the probes of every configured region, and close their connections on exit."""
+    """Yield, for each configured region, the functions that inspect its servers. Connections close on exit."""
     with ExitStack() as exit_stack:
         yield {
             name: _region_probes(region, exit_stack) if name != policy.witness or region.hot_pg_url else {}
@@ -68,7 +68,7 @@ def open_probes(settings: Settings, policy: RegionPolicy) -> Iterator[dict[str, 
 
 
 def poll_regions(policy: RegionPolicy, probes: Mapping[str, Probes], now: datetime) -> Picture:
-    """Run all probes in parallel and evaluate the results. A store that times out counts as unreachable."""
+    """Inspect all servers in parallel and return the replication status. A timeout counts as unreachable."""
     polls = {}
     for region, stores in probes.items():
         polls[region] = [_Poll(store, probe) for store, probe in stores.items()]

@@ -1,4 +1,4 @@
-"""The old primary's part in a switchover, a failover without loss: stop its writes and let the replicas catch up."""
+"""Stop the old primary's writes and let the replicas catch up, so that a planned failover loses no data."""
 
 from __future__ import annotations
 
@@ -35,12 +35,13 @@ STALL_SECONDS = 60.0
 
 @dataclass(frozen=True, slots=True)
 class IncumbentRegion:
-    """The stores of a primary region that is still up.
+    """The servers of an old primary region that is still running during a planned failover.
 
     Attributes:
-        fence: stops writes to each store; idempotent.
-        drain: waits until the replica of each store has what was written before the call.
-        manual: for each store that a person makes read-only, whether that is done.
+        fence: For each server, an idempotent function that blocks its writes.
+        drain: For each server or bucket, a function that waits until its replica has everything written before the
+            call.
+        manual: For each server that a person must make read-only, a function that returns whether this has been done.
     """
 
     fence: Mapping[str, Callable[[], None]]
@@ -50,7 +51,7 @@ class IncumbentRegion:
 
 @contextmanager
 def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) -> Iterator[IncumbentRegion]:
-    """Open the stores of the primary region for a switchover that `preflight.py` has checked."""
+    """Connect to the old primary region's servers for a planned failover that has passed its preflight checks."""
     regions = load_all_region_settings(settings, policy)
     primary = regions[old]
     target = regions[to]
@@ -112,7 +113,7 @@ def _drain_postgres(old: Postgres, standby: Postgres) -> None:
 
 
 def drain_members(old: RegionMembers, new: RegionMembers) -> None:
-    """Wait until a member in the new region has applied the whole oplog of the fenced members."""
+    """Wait until a MongoDB member in the new region has applied the whole oplog of the old region's members."""
     end = old.most_advanced().applied_position
     _await_replica(new.name, lambda: new.most_advanced().applied_position, lambda at: at >= end)
 

@@ -1,1 +1,1 @@
-"""Decisions about regions, without I/O."""
+"""Decision logic for failovers, replication status and bucket mirroring, without any I/O."""

@@ -1,7 +1,8 @@
 """Decide whether a failover may be aborted.
 
-A replica that is seen unpromoted may still be promoted by a request in flight. A failover therefore appends an entry to
-its journal before it requests the first promotion, an abort appends to the same journal, and the earlier entry wins.
+A replica that is not promoted yet may still be promoted by a request that is in flight. A failover therefore appends an
+entry to its progress log before it requests the first promotion. An abort appends to the same log, and the earlier
+entry wins.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ class PromotionEvent(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class JournalEntry:
-    """An entry of the journal. `run` identifies the process that wrote it, or the approver of an abort."""
+    """One event in a failover's progress log: a step in promoting the first database, or an abort.
+
+    `run` identifies the process that wrote the entry. For an abort, it is the person who approved the abort.
+    """
 
     event: PromotionEvent
     run: str
@@ -42,7 +46,10 @@ def is_aborted(entries: Sequence[JournalEntry]) -> bool:
 
 
 def plan_abort(entries: Sequence[JournalEntry], status: Picture, to: str, old: str, epoch: int) -> AbortPlan:
-    """Plan an abort from the failover's journal, and a status that was collected after reading it."""
+    """Decide whether a failover can be aborted, from its progress log and the state of all regions.
+
+    `status` must have been collected after `entries` were read.
+    """
     refused_runs = {entry.run for entry in entries if entry.event is PromotionEvent.REFUSED}
     open_requests = [
         entry

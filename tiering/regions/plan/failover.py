@@ -12,15 +12,17 @@ from tiering.regions.plan.status import DATABASES
 def plan_failover(
     policy: RegionPolicy, status: Picture, to: str, old: str, *, is_guarded: bool, is_begun: bool = False
 ) -> SwitchPlan:
-    """Plan a failover from the status of all regions.
+    """Plan a failover from the replication status of all regions.
 
     Args:
-        policy: the regions.
-        status: their current status.
-        to: the region to promote.
-        old: the current primary.
-        is_guarded: a guard holds the old region's lease, and fences the region when the lease is revoked.
-        is_begun: an earlier run has fenced the old region, so the state of the stores no longer prevents resuming.
+        policy: The `regions:` section of the policy file.
+        status: The current replication status of all regions.
+        to: The region to promote.
+        old: The current primary region.
+        is_guarded: Whether `tiering guard` runs in the old region, and will block writes there when its lease is
+            revoked.
+        is_begun: Whether an earlier run has already blocked writes in the old region. The state of the servers then no
+            longer prevents the failover from resuming.
     """
     copies = _region_copies(status, to)
     databases = [copy for copy in copies if copy.store.startswith(DATABASES)]
@@ -49,7 +51,10 @@ def plan_failover(
 
 
 def require_stopped_primary(plan: SwitchPlan, fencing_obstacle: str) -> SwitchPlan:
-    """Make the approver state that the old region is stopped, if its guard cannot fence it."""
+    """Make the approver confirm that the old region is stopped, if its writes cannot be blocked automatically.
+
+    The confirmation becomes part of the phrase that the approver has to type.
+    """
     if plan.is_planned or not fencing_obstacle:
         return plan
     phrase = f"{plan.old} is stopped and {plan.to} replaces it"
@@ -57,7 +62,7 @@ def require_stopped_primary(plan: SwitchPlan, fencing_obstacle: str) -> SwitchPl
 
 
 def refuse_if_lossy(plan: SwitchPlan) -> SwitchPlan:
-    """Add a refusal to a plan that may lose data, unless that failover has already started."""
+    """Mark a failover plan as refused if it may lose data, unless that failover has already started."""
     if plan.is_planned or plan.approved_by or plan.refusals:
         return plan
     cause = "; ".join(plan.silent) or "its stores are not configured"
@@ -73,12 +78,16 @@ def _region_copies(status: Picture, region: str) -> tuple[Copy, ...]:
 
 
 def choose_successor(policy: RegionPolicy, old: str) -> str:
-    """Return the only region that may take over automatically."""
+    """Return the only region that may take over from `old` automatically: the first other one in the policy."""
     return next(name for name in (policy.primary, *policy.backups) if name != old)
 
 
 def automatic_refusals(policy: RegionPolicy, plan: SwitchPlan, silent_since: datetime) -> list[str]:
-    """List the reasons against an automatic failover: the plan's refusals, or a loss beyond the policy's lag."""
+    """List the reasons why a failover must not start automatically.
+
+    The reasons are the plan's own refusals, steps that need a person, and replicas that lag more than the policy
+    allows.
+    """
     tasks = [f"promote {store}" for store in plan.manual]
     if not plan.is_sure:
         tasks.append(f"stop {plan.old}")
@@ -90,7 +99,7 @@ def automatic_refusals(policy: RegionPolicy, plan: SwitchPlan, silent_since: dat
 
 
 def _is_region_up(status: Picture, region: str) -> bool:
-    """Return whether a region's databases and buckets are reachable, so that a switchover is possible."""
+    """Return whether a region's databases and buckets are reachable, so that it can hand over without loss."""
     roles = {copy.role for copy in _region_copies(status, region) if not copy.is_cache}
     return bool(roles) and Role.SILENT not in roles
 

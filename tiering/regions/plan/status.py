@@ -20,20 +20,21 @@ HEARTBEAT_AGE_MAX = timedelta(seconds=60)
 
 DATABASES = ("postgresql", "mongodb")
 REQUIRED_STORES = (*DATABASES, "application_data")
-"""The stores without which a region cannot take over. The cache is not among them."""
+"""The kinds of storage that a region needs to take over as the primary. Redis is not needed."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreObservation:
-    """The result of inspecting one store in one region.
+    """The result of inspecting one database server or bucket in one region.
 
     Attributes:
-        store: `<store>/<source>`.
-        role: None for an object store, which has the role of its region.
-        beats: its newest heartbeats, oldest first.
-        every: its heartbeat interval.
-        clock: the server's time, if it reports one.
-        problem: why it is unreachable or cannot be promoted.
+        store: The kind of server and its source name, such as `postgresql/main`.
+        role: Whether the server is a primary, a replica or unreachable. It is None for a bucket, which has the role of
+            its region.
+        beats: The newest heartbeats (timestamped test records) that the server has, oldest first.
+        every: How often a heartbeat is written to this kind of server.
+        clock: The server's current time, if it reports one.
+        problem: The reason why the server is unreachable or cannot be promoted, if there is one.
     """
 
     store: str
@@ -47,12 +48,12 @@ class StoreObservation:
 def evaluate_regions(
     policy: RegionPolicy, observations: Mapping[str, Sequence[StoreObservation]], now: datetime
 ) -> Picture:
-    """Combine the observations of all regions into one status.
+    """Combine the observations of all servers into one replication status, with each replica's lag.
 
     Args:
-        policy: the regions and the lag limit.
-        observations: observations by region; unconfigured regions are missing.
-        now: the local time, used if no primary is reachable.
+        policy: The list of regions, and the limit on replication lag.
+        observations: For each configured region, the results of inspecting its servers.
+        now: The local time, which is used if no primary is reachable.
     """
     writers = [name for name in policy.names if _takes_writes(observations.get(name, ()))]
     primary = writers[0] if len(writers) == 1 else ""

@@ -1,1 +1,1 @@
-"""Adapters that inspect, fence and promote the servers of a region."""
+"""Inspect a region's MongoDB, Redis and PostgreSQL servers, block their writes, and promote them."""

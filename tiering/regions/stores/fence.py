@@ -1,6 +1,6 @@
-"""Fencing: stop all writes to a region's servers, even from clients that still treat them as the primary.
+"""Block all writes to a region's servers (fence them), even from clients that still treat them as the primary.
 
-Fenced servers stay readable. The guard (`regions/guard.py`) decides when to fence.
+Fenced servers stay readable. `tiering guard` (`regions/guard.py`) decides when to fence.
 """
 
 from __future__ import annotations
@@ -25,44 +25,53 @@ from tiering.stores.redis.errors import connect_redis, map_redis_errors
 TIMEOUT_SECONDS = 5
 POLL_SECONDS = 0.02
 _FENCE_VALUE = "yes"
-"""A synonym of `on`, which distinguishes a fence from a server that an administrator made read-only."""
+"""The value to which Tiering sets `default_transaction_read_only` to block writes.
+
+It means the same as `on`, but shows that Tiering made the server read-only, and not an administrator.
+"""
 
 _LIFTER = "tiering lifts a fence"
 _PAUSE_MS = 60_000
 """How long a CLIENT PAUSE lasts unless the guard renews it. Expiry is acceptable, as Redis is only a cache."""
 
 OPERATOR_SECONDS = 45
-"""The longest wait for an operator: shorter than the Redis pause, which the same guard has to renew."""
+"""The longest wait for database management software, such as CloudNativePG, to make a server read-only.
+
+It is shorter than the Redis CLIENT PAUSE, which the same process has to renew in time.
+"""
 
 
 class WriteFence(Protocol):
-    """Stops writes to one store. The methods are idempotent and may be called at any time."""
+    """Blocks and allows writes on one database. The methods are idempotent and may be called at any time."""
 
     name: str
 
     def fencing_obstacle(self) -> str | None:
-        """Return why the store could not be fenced or unfenced, without doing either; None if no reason is known."""
+        """Return why writes could not be blocked or allowed again, or None. This changes nothing."""
         return None
 
     def block_writes(self) -> None:
-        """Fence the store. Replicas, which accept no writes anyway, are left unchanged.
+        """Make the database reject all writes. Replicas, which accept no writes anyway, are left unchanged.
 
         Raises:
-            TieringError: the store may not be fenced; call again.
+            TieringError: The database may still accept writes. Call this method again.
         """
 
     def allow_writes(self, confirm: Callable[[], None]) -> None:
-        """Remove Tiering's fence, if any. `confirm` is called immediately before, and may raise to prevent that."""
+        """Allow writes again, if Tiering has blocked them.
+
+        `confirm` is called immediately before the change, and may raise an exception to prevent it.
+        """
 
 
 class PostgresFence(WriteFence):
-    """Makes a server read-only and terminates all older sessions.
+    """Blocks writes on a PostgreSQL server by making it read-only and terminating all older sessions.
 
     ALTER SYSTEM survives a restart and is not replicated to the standbys, one of which will be promoted. A session that
-    explicitly requests READ WRITE can still write; neither Tiering's clients nor the usual drivers do that.
+    explicitly requests READ WRITE can still write, but neither Tiering's clients nor the usual drivers do that.
 
-    `allow_writes` connects before it confirms, and `block_writes` terminates that session. A process that is paused at
-    any point therefore cannot remove a later fence.
+    `allow_writes` connects before it calls `confirm`, and `block_writes` terminates that session. A process that is
+    paused at any point therefore cannot undo a later `block_writes`.
     """
 
     def __init__(self, name: str, url: SecretStr) -> None:
@@ -117,7 +126,7 @@ class PostgresFence(WriteFence):
 
 
 class OperatedFence(WriteFence):
-    """Fences through an operator, where ALTER SYSTEM is unavailable.
+    """Blocks PostgreSQL writes through the server's operator software, where ALTER SYSTEM is unavailable.
 
     Superuser sessions, such as the operator's own, are not terminated.
     """
@@ -150,7 +159,10 @@ class OperatedFence(WriteFence):
 
 
 class ManualFence(WriteFence):
-    """The fence of a managed server that only a person can make read-only. Older sessions are then terminated."""
+    """Blocks writes on a managed PostgreSQL server that only a person can make read-only.
+
+    Tiering checks that the person has done so, and then terminates the older sessions.
+    """
 
     def __init__(self, name: str, url: SecretStr) -> None:
         self.name = name
@@ -260,10 +272,11 @@ _STATE = f"""SELECT pg_is_in_recovery(), current_setting('default_transaction_re
 
 
 class RedisFence(WriteFence):
-    """Blocks writes with CLIENT PAUSE on every master in this region.
+    """Blocks Redis writes with CLIENT PAUSE on every master in this region.
 
-    `is_copy` queries a managed service whose replicas report themselves as masters; if it fails, they are fenced.
-    `is_shared`: the cluster also has nodes in another region.
+    `is_copy` is for managed services whose replicas report themselves as masters. It asks the service whether this
+    Redis is a replica, and if that request fails, writes are blocked anyway. `is_shared` means that the cluster also
+    has nodes in another region.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The members of a MongoDB replica set in one region: inspect, fence and promote them.
+"""Inspect the members of a MongoDB replica set that are in one region, block their writes, and promote them.
 
 They are the hosts in the region's URL. Each gets a direct connection, because the driver would otherwise route to the
 primary in whichever region that is.
@@ -23,7 +23,11 @@ from tiering.stores.mongo.server.connection import MongoServer, to_oplog_positio
 from tiering.stores.mongo.server.position import OplogPosition
 
 CONNECT_SECONDS = 2.0
-"""The driver retries a refused connection for this long, and a failover inspects the lost region three times."""
+"""The timeout for connecting to a MongoDB member.
+
+It is short because the driver retries a refused connection for this long, and a failover inspects the lost region three
+times.
+"""
 
 TIMEOUT_SECONDS = 10
 """The timeout for a member's response, so that a hanging member cannot hold up the guard's lease renewal."""
@@ -39,7 +43,7 @@ _NOT_ELECTED = 125
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSetMember:
-    """One member and its response to `hello`. `url` is a direct connection to it."""
+    """One MongoDB replica set member and its response to `hello`. `url` connects directly to this member."""
 
     url: SecretStr
     server: MongoServer
@@ -47,7 +51,7 @@ class ReplicaSetMember:
 
     @property
     def is_primary(self) -> bool:
-        """Whether it accepts writes."""
+        """Whether this member is the primary, and so accepts writes."""
         return bool(self.hello.get("isWritablePrimary"))
 
     @property
@@ -94,11 +98,15 @@ class RegionMembers:
         return self._url.get_secret_value().startswith("mongodb:") and len(hosts) > len(direct_urls(self._url))
 
     def fencing_obstacle(self) -> str | None:
-        """Return why the configured user could not fence the members; None if it could."""
+        """Return why the configured MongoDB user could not block writes on the members, or None if it could."""
         return denial_reason(self.most_advanced(), {"replSetStateChange"}, "fence it: grant the role clusterManager")
 
     def block_writes(self) -> None:
-        """Step down or freeze every member, until `allow_writes` or its restart. A single-region set is not fenced."""
+        """Block writes in this region by stepping down the primary and freezing the other members.
+
+        This lasts until `allow_writes` is called or the member restarts. A replica set that has no members in other
+        regions is left unchanged.
+        """
         members = self._reachable_members()
         # The primary goes last, or another member in this region would be elected.
         for member in sorted(filter(self.has_remote_members, members), key=lambda member: member.is_primary):
@@ -117,10 +125,12 @@ class RegionMembers:
                 member.command("replSetFreeze", 0, unless=_NOT_SECONDARY)
 
     def take_over(self) -> None:
-        """Give all votes to this region's members and wait for an election. The others must be fenced or lost.
+        """Make a member in this region the primary, by giving all votes to this region's members.
+
+        The members in other regions must be down, or already blocked from accepting writes.
 
         Raises:
-            StoreUnavailable: no member was elected; call again.
+            StoreUnavailable: No member was elected. Call this method again.
         """
         for _ in range(ELECTIONS):
             members = self._reachable_members()

@@ -22,13 +22,16 @@ from tiering.stores.redis.topology import ClusterNode, cluster_nodes, node_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
 NO_REPLICA_MIGRATION = ("cluster-migration-barrier", "99")
-"""Prevents replica migration: a replica would move to a newly promoted master, and its region would lack a shard."""
+"""The Redis setting that prevents replica migration.
+
+Without it, a replica would move to a newly promoted master, and the replica's region would lack a shard.
+"""
 
 TIMEOUT_SECONDS = 5.0
 POLL_SECONDS = 0.05
 ATTEMPTS = 5
 FAILOVER_SECONDS = 6.0
-"""Slightly longer than a node's own timeout for a manual failover."""
+"""How long to wait for CLUSTER FAILOVER. It is slightly longer than Redis's own timeout for that command."""
 
 GOSSIP_SECONDS = 30.0
 """The longest wait for cluster gossip, which is enough to reach every node with the usual node timeout."""
@@ -65,7 +68,7 @@ class RegionRedis:
         self._copied = {node.master_id for node in all_nodes if node.is_passive}
 
     def role(self) -> tuple[Role, str]:
-        """Return the combined role of the region's nodes, and why they cannot take over."""
+        """Return whether this region's nodes are the primary or replicas, and any reason they cannot take over."""
         local_ids = {node.node_id for node in self._nodes}
         master_ids = {node.master_id for node in self._nodes}
         remote_masters = [owner for owner in self._owners if owner.node_id not in local_ids]
@@ -76,11 +79,11 @@ class RegionRedis:
         return Role.COPY, problem
 
     def take_over(self, *, is_planned: bool = False) -> None:
-        """Promote one replica of each master that is in another region.
+        """Promote one replica in this region for each master that is in another region.
 
         Args:
-            is_planned: the masters are up, and each pauses writes until its replica has caught up. Otherwise they are
-                not consulted, and must be fenced.
+            is_planned: Whether the masters are still running. If so, each master pauses writes until its replica has
+                caught up. If not, the masters are not contacted, and their writes must already be blocked.
         """
         local_ids = {node.node_id for node in self._nodes}
         for node in [*self._nodes, *(self._others if is_planned else ())]:
@@ -194,7 +197,7 @@ class RegionRedis:
 
 
 class RegionRedisBeats(RedisBeats):
-    """The heartbeats that were replicated to one region's nodes."""
+    """Reads the heartbeats (timestamped test records) that were replicated to one region's Redis nodes."""
 
     def __init__(self, name: str, redis: RegionRedis) -> None:
         super().__init__(name, SecretStr(""))

@@ -1,6 +1,6 @@
-"""Small write-once records stored as unencrypted objects, in a bucket that every region can read.
+"""Store small write-once records as unencrypted objects, in a bucket that every region can read.
 
-They contain no secrets, and a region that takes over may not have the vault's key yet.
+The records contain no secrets, and a region that takes over may not have the backup encryption key yet.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ RECORD_BYTES_MAX = 1 << 20
 _RETRY_ON_CONFLICT = Retrying(
     retry=retry_if_exception_type(CommitConflict), wait=wait_random(0.05, 0.3), stop=stop_after_attempt(5), reraise=True
 )
-"""S3 may answer both of two concurrent writers of a key with 409 Conflict."""
+"""Retries a write after 409 Conflict, which S3 may return to both of two concurrent writers of a key."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlainRecords:
-    """A `RecordStore` in any `ObjectStore`. Thread-safe."""
+    """Stores small write-once records as unencrypted objects in any `ObjectStore`. Thread-safe."""
 
     objects: ObjectStore
 
