@@ -64,7 +64,10 @@ class Repair:
         return RepairReport(comparison.restored_at, action, phrase, tables, warnings, obstacles, unchecked)
 
     def read_flagged_keys(self) -> dict[str, list[str]]:
-        """Return, by table, the keys of the first rows that a problem is about. They must not be logged."""
+        """Return, by table, the first keys that seem to be reused or whose rows still differ after the repair.
+
+        The keys may be personal data, so they must not be logged.
+        """
         return self._comparison.read_flagged_keys()
 
     def read_examples(self) -> list[ExampleRow]:
@@ -72,15 +75,16 @@ class Repair:
         return self._comparison.read_examples()
 
     def apply(self, now: datetime, actor: str) -> RepairReport:
-        """Write the pending rows, except those that were written, erased or expired since the comparison.
+        """Write the chosen rows to production, except any that were written, erased or expired in the meantime.
 
-        With an obstacle, nothing is written. If production refuses a row, the others are, unless triggers fire.
-        Both are among the result's `problems`, as are the rows that differ from the side copy after the last write.
+        If a check finds a reason not to proceed, nothing is written. If production rejects a row, the other rows are
+        still written, unless the repair fires triggers. Both cases are listed in the result's `problems`, as are the
+        rows that still differ from the backup after the last write.
 
         Raises:
-            LeaseHeld, HeldError: another repair or an erasure is running, or an erasure is unfinished.
-            NotReconciled, NotOwner: a store was restored, or the database is a copy.
-            StoreUnavailable: a lock was lost.
+            LeaseHeld, HeldError: Another repair or an erasure is running, or an erasure is unfinished.
+            NotReconciled, NotOwner: A database was restored and not reconciled yet, or the database is a copy.
+            StoreUnavailable: A lock was lost.
         """
         comparison = self._comparison
         # A table of users has no subject, but an erasure reaches it through the datasets that refer to it.
@@ -131,13 +135,15 @@ class Repair:
 
 @contextmanager
 def open_repair(stores: Stores, request: RepairRequest, now: datetime) -> Iterator[Repair]:
-    """Compare a side copy with production, which is only read. Unless it is kept, the copy is removed on exit.
+    """Restore a backup to a temporary server, compare it with production, and yield the prepared repair.
+
+    Production is only read. The temporary server is removed on exit, unless the request asks to keep it.
 
     Raises:
-        BadArgument: the request is invalid, or names nothing that existed at its time.
-        NotFound: no backup reaches that time.
-        RowsRefused: the table has triggers, and the request does not say whether they fire.
-        SchemaMismatch: a table has no key, or columns to which its earlier rows do not fit.
+        BadArgument: The request is invalid, or its table or collection did not exist at the requested time.
+        NotFound: No backup reaches the requested time.
+        RowsRefused: The table has triggers, and the request does not say whether they should fire.
+        SchemaMismatch: A table has no key, or the rows in the backup do not fit its current columns.
     """
     request = _resolve_request(stores, request)
     require_reconciled(stores, "repair")
@@ -184,7 +190,7 @@ def _describe_unwritten(request: RepairRequest, tables: Sequence[TableDifference
 
 
 def _is_erased(registry: ErasureRegistry, subjects: Iterable[SubjectColumn], text: str) -> bool:
-    """Return whether a stored value is an erased person's ID, in whatever spelling they were erased."""
+    """Return whether a stored value is the ID of an erased person, even if the erasure spelled it differently."""
     for subject in subjects:
         canonical = canonical_text(subject.id_type, text) or text
         if any(registry.recognize(TypedId(space, canonical)) for space in subject.spaces):

@@ -16,7 +16,7 @@ UNFINISHED_PREFIX = "tiering_repair_"
 """The name prefix of a table or collection that a repair is still creating."""
 NOT_HOT = "the row to replace has moved, or was deleted after the comparison"
 REFUSALS_MAX = 25
-"""After this many consecutive rows fail for the same cause, the repair skips the rest of that table."""
+"""After this many consecutive rows fail with the same error, the repair skips the rest of that table."""
 NOT_TRIED = f"not tried, after {REFUSALS_MAX} in a row had failed"
 UNKNOWN_NAME = (
     "There is no %s %s today. Unless it was dropped, stop this repair, and check its name and `--collection`."
@@ -28,10 +28,10 @@ class Comparison(ABC):
     """Compares the selected rows of a restored backup with production, and tracks each row's `RowState`.
 
     Attributes:
-        stores: production.
-        side: the restored servers, with production's lake.
-        obstacles: why nothing, or nothing more, may be written.
-        unchecked: what the mistake may have reached, and the comparison does not cover.
+        stores: The connections to production.
+        side: The connections to the temporary servers with the restored backup. They use production's Parquet files.
+        obstacles: The reasons why the repair must not write any rows, or any more rows.
+        unchecked: The data that the mistake may have affected, but that the comparison does not cover.
     """
 
     stores: Stores
@@ -47,16 +47,16 @@ class Comparison(ABC):
     @property
     @abstractmethod
     def datasets(self) -> list[Dataset]:
-        """The datasets among the compared tables."""
+        """The datasets of the policy file whose tables or collections are being compared."""
 
     @property
     def personal_datasets(self) -> list[Dataset]:
-        """The datasets whose `subject` decides which of the rows are erased."""
+        """The datasets whose `subject` column is used to tell which compared rows belong to erased people."""
         return [dataset for dataset in self.datasets if dataset.subject]
 
     @abstractmethod
     def compare(self) -> None:
-        """Select the rows, and look each of them up in production, which is only read."""
+        """Select the rows in the restored backup, and look each one up in production, which is only read."""
 
     @abstractmethod
     def recheck_moved(self) -> None:
@@ -68,15 +68,15 @@ class Comparison(ABC):
 
     @abstractmethod
     def exclude_due_tenants(self, dataset: Dataset, column: str, is_due: Callable[[str, datetime], bool]) -> None:
-        """Exclude a dataset's missing rows that are past their tenant's retention. `column` holds the tenant."""
+        """Exclude missing rows that are past their tenant's retention period. `column` holds the tenant."""
 
     @abstractmethod
     def inspect(self) -> None:
-        """Settle which rows are pending after the exclusions, and find the `obstacles` to writing them."""
+        """Decide which rows are still to be written after the exclusions, and find any `obstacles` to that."""
 
     @abstractmethod
     def verify(self) -> None:
-        """Compare the written rows with the side copy again, in all tiers, and flag those that differ."""
+        """Look up the written rows in all tiers again, and flag those that differ from the restored backup."""
 
     @abstractmethod
     def read_flagged_keys(self) -> dict[str, list[str]]:
@@ -84,20 +84,23 @@ class Comparison(ABC):
 
     @abstractmethod
     def summarize(self) -> list[TableDifference]:
-        """Count the rows by their state."""
+        """Return, for each compared table, how many rows are missing, changed, written and so on."""
 
     @abstractmethod
     def read_examples(self) -> list[ExampleRow]:
-        """Return a few differing rows of the named table."""
+        """Return a few rows of the requested table that differ between the backup and production."""
 
     @abstractmethod
     def write_back(self) -> None:
-        """Create what was dropped, and write the pending rows that the hot tier accepts. Can be repeated."""
+        """Recreate dropped tables, and write the chosen rows that the hot tier accepts. Can be repeated."""
 
     @abstractmethod
     def find_blocking_units(self, dataset: Dataset, units: Sequence[Unit]) -> list[Unit]:
-        """Return the moved units that contain a row to replace, or the parent of a row that is still to be written."""
+        """Return the time ranges that must be moved back to the hot tier before the repair can finish.
+
+        These ranges contain a row to replace, or the parent of a row that is still to be written.
+        """
 
     @abstractmethod
     def write_copy(self) -> None:
-        """Write the pending rows to the new table or collection."""
+        """Write the missing and changed rows to the new table or collection that `--into` names."""

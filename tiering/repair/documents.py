@@ -220,9 +220,10 @@ class DocumentComparison(Comparison):
         entry.today = _describe_fields(fields, names)
 
     def _find_moved(self, dataset: Dataset, state: RowState) -> None:
-        """Look for the missing documents in the warm and cold units that have not been ruled out yet.
+        """Search production's warm and cold tiers for the documents that are missing from the hot collection.
 
-        Raises NotFound if a unit moves during the search.
+        Time ranges that have already been ruled out are skipped. Raises NotFound if a time range moves to another tier
+        during the search.
         """
         if not any(self._selection.read([RowState.MISSING], 1)):
             return
@@ -273,7 +274,7 @@ class DocumentComparison(Comparison):
                     entry.state = RowState.EXPIRED
 
     def _read_texts(self, keys: Collection[bytes], path: str) -> Iterator[tuple[bytes, str]]:
-        """Yield the earlier values of a field as their canonical texts."""
+        """Yield (key, text) for each value that these documents have at `path` in the backup, in canonical form."""
         if path:
             for key, value in mongo.read_values(self.side.hot_documents, self.request.name, list(keys), path):
                 yield from ((key, text) for _, text in identify_value(value, IdType.TEXT))
@@ -292,7 +293,7 @@ class DocumentComparison(Comparison):
 
     @override
     def inspect(self) -> None:
-        """Find nothing: a collection has no triggers or foreign keys."""
+        """Do nothing, because a collection has no triggers or foreign keys that could obstruct a repair."""
 
     @override
     def verify(self) -> None:
@@ -350,7 +351,7 @@ class DocumentComparison(Comparison):
             progress.advance(len(entries))
 
     def _read_until_failure(self, state: RowState) -> Iterator[tuple[dict[bytes, DocumentEntry], RawBatch]]:
-        """Like `_read_pending`, but give up when a batch ends with many refusals for one cause."""
+        """Yield batches like `_read_pending`, but stop when many consecutive documents fail with one error."""
         self._selection.clear_refusals(state)
         causes: list[str] = []
         for entries, batch in self._read_pending([state]):
@@ -363,7 +364,7 @@ class DocumentComparison(Comparison):
 
     @override
     def write_back(self) -> None:
-        """Write the pending documents back, creating the collection first if it was dropped.
+        """Write the chosen documents back to production, creating the collection first if it was dropped.
 
         Each write waits for a majority of the replica set, which limits the write rate.
         """
@@ -407,7 +408,7 @@ class DocumentComparison(Comparison):
                 entry.refusal = exc.cause
 
     def _revert(self, today: bytes, earlier: bytes) -> bytes:
-        """Return today's document with the earlier state of the compared fields."""
+        """Return the production document with the compared fields set back to their values in the backup."""
         if not self.request.columns:
             return earlier
         old_fields = self._compared_fields(earlier)
@@ -420,7 +421,10 @@ class DocumentComparison(Comparison):
         return list(self._find_units(units, RowState.CHANGED, NOT_HOT))
 
     def _find_units(self, units: Sequence[Unit], state: RowState, refusal: str = "") -> set[Unit]:
-        """Return the units that contain a document with this state and refusal. `units` must be sorted."""
+        """Return the time ranges among `units` that contain a document with this state and this write error.
+
+        `units` must be sorted.
+        """
         found_units = set()
         for entries in self._selection.read([state]):
             for entry in entries.values():
@@ -444,9 +448,10 @@ class DocumentComparison(Comparison):
 
 
 def _read_unit(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterator[RawBatch]:
-    """Yield a unit's documents, newer versions first.
+    """Yield the documents of one time range from the warm and cold tiers, newer versions first.
 
-    Even a cold unit can have warm documents, if they changed while the unit was exported.
+    Even a range in the cold tier can have documents in the warm collection, if they changed while the range was
+    exported to Parquet.
     """
     yield from warm_collection(stores, dataset).read(record.unit)
     if record.tier is Tier.COLD:

@@ -1,4 +1,4 @@
-"""The tables of a repair, and the foreign keys among them."""
+"""Track the tables that a repair covers, and the foreign keys among them."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class TableGraph:
     """The rows selected for a repair in each table, and the foreign keys along which more rows are selected.
 
     Attributes:
-        keys: all foreign keys of the side copy, each after the table that it refers to.
-        selections: by table, beginning with the named one.
+        keys: All foreign keys in the restored backup, as (referenced table, key) pairs.
+        selections: The selected rows of each table. The first entry is the table that the user asked to repair.
     """
 
     keys: Sequence[tuple[str, ForeignKey]] = ()
@@ -31,7 +31,7 @@ class TableGraph:
 
     @property
     def references(self) -> list[Reference]:
-        """The foreign keys among the selections."""
+        """The foreign keys whose child and parent tables are both part of the repair."""
         return [
             Reference(self.selections[key.table], self.selections[parent], key)
             for parent, key in self.keys
@@ -46,7 +46,7 @@ class TableGraph:
         return [list(map(self.selections.__getitem__, tables)) for tables in plan.order_components(parents)]
 
     def list_cycle(self, component: Sequence[RowSelection]) -> list[Reference]:
-        """List the foreign keys among those tables of a component that have missing rows."""
+        """List the foreign keys among those tables in the group `component` that have missing rows."""
         tables = {selection.shape.name for selection in component if selection.has_rows(RowState.MISSING)}
         return [link for link in self.references if {link.key.table, link.parent.shape.name} <= tables]
 
@@ -67,13 +67,13 @@ class TableGraph:
 
 
 def find_dataset(stores: Stores, table: str) -> Dataset | None:
-    """Return the dataset whose hot table this is."""
+    """Return the dataset whose table in the hot tier is `table`, or None."""
     datasets = (dataset for dataset in stores.policies.datasets if dataset.form is Form.TABLE)
     return next((dataset for dataset in datasets if dataset.hot_table == table), None)
 
 
 def is_own_table(stores: Stores, table: str) -> bool:
-    """Return whether Tiering keeps this table for itself."""
+    """Return whether `table` is one of Tiering's internal tables, rather than one of the application's."""
     schema = table.partition(".")[0]
     is_companion = schema == "hot" and table.endswith(("_late", "_sealed")) and not find_dataset(stores, table)
     return is_companion or schema in OWN_SCHEMAS

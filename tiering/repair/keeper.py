@@ -1,9 +1,11 @@
 """Keep a restored backup (a "side copy") running, so that the next attempt at a repair can reuse it.
 
-Scratch servers last as long as the process that has restored them, so a detached process does that: the keeper. If it
-is killed, its servers are cleared like those of any dead process. It describes them in a private manifest, whose
-modification time is the deadline. A repair locks the manifest while it uses the copy, and only an erasure ends the
-copy during that time.
+Temporary servers last only as long as the process that restored them, so a detached background process, the keeper,
+does the restore. If the keeper is killed, its servers are cleaned up like those of any dead process.
+
+The keeper describes the servers in a private manifest file, whose modification time is the time at which they are
+removed. A repair locks the manifest while it uses the copy. During that time, only an erasure of personal data removes
+the copy.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from tiering.stores.postgres.side_copies import register_side_copy
 
 POLL_SECONDS = 1.0
 HANDOVER_SECONDS = 60.0
-"""How long a new copy waits for the repair that has asked for it."""
+"""How long a newly restored backup is kept running until the repair that asked for it starts to use it."""
 PREFIX = "tiering-scratch-kept-"
 
 
@@ -47,10 +49,10 @@ PREFIX = "tiering-scratch-kept-"
 def borrow_kept_copy(
     settings: Settings, names: Sequence[StoreName], at: datetime, keep_hours: float | None
 ) -> Iterator[list[RestoredStore]]:
-    """Yield the stores of a restored backup that is kept running between repairs.
+    """Yield the servers of a restored backup that is kept running between repairs.
 
-    With `keep_hours`, a copy is restored if necessary, and is kept that long after the block. Without it, an existing
-    copy keeps its deadline, and an empty list is yielded if no copy is free.
+    With `keep_hours`, the backup is restored if necessary, and is kept for that long after the block. Without it, an
+    existing copy keeps its current expiry time, and an empty list is yielded if no copy is free.
     """
     manifest = _claim_manifest(settings, names, at)
     if manifest is None and keep_hours:
@@ -76,7 +78,7 @@ def borrow_kept_copy(
 
 
 def _name_manifest(settings: Settings, names: Sequence[StoreName], at: datetime) -> str:
-    """Return the file name of a kept copy's manifest.
+    """Return the name of the file that describes a restored backup which is kept running between repairs.
 
     The name depends on production's URLs, because installations may share a scratch directory.
     """
@@ -120,7 +122,10 @@ def _decode_copy(entry: Sequence[Any]) -> RestoredStore:
 
 
 def _start_keeper(names: Sequence[StoreName], at: datetime) -> None:
-    """Wait until a new keeper has restored the stores, and raise its error if it could not."""
+    """Start the background process that restores a backup and keeps it running, and wait for the restore.
+
+    If the restore fails, its error is raised here.
+    """
     keeper = subprocess.Popen(
         [sys.executable, "-P", "-m", __name__, at.isoformat(), *names],
         stdin=subprocess.DEVNULL,

@@ -1,4 +1,4 @@
-"""Read a table's moved rows for a repair, both from the restored backup and from production."""
+"""Read a table's rows in the warm and cold tiers for a repair, from the restored backup and from production."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ from tiering.stores.postgres.partitions import late_partition, relation_exists, 
 
 
 def load_earlier_rows(comparison: Comparison, selection: RowSelection, dataset: Dataset) -> list[UnitRecord]:
-    """Add the backup's moved rows that may differ from production to the comparison. Return all its unit records."""
+    """Add the backup's warm and cold rows to the comparison, as far as they may differ from production.
+
+    Return the records of all time ranges that the backup has in the warm and cold tiers.
+    """
     side = comparison.side
     with side.hot.transaction("inspect", dataset.name) as connection:
         if not relation_exists(connection, sealed_parent(dataset.name)):  # it was not tiered yet
@@ -48,20 +51,25 @@ def load_earlier_rows(comparison: Comparison, selection: RowSelection, dataset: 
 def find_moved_rows(
     comparison: Comparison, selection: RowSelection, dataset: Dataset, known: Sequence[UnitRecord], state: RowState
 ) -> list[UnitRecord]:
-    """Search production's other tiers for the rows that count as missing, and return the units that it has now.
+    """Search production's warm and cold tiers for the selected rows that are missing from the hot table.
 
-    The places are read in the order in which rows move, after the hot table. So a row that moves meanwhile is found
-    at its destination, and the first version found is the newest.
+    The tiers are read in the order in which rows move through them. So a row that moves during the search is found at
+    its destination, and the first version found is the newest.
 
     Args:
-        comparison: the repair.
-        selection: the rows.
-        dataset: their dataset.
-        known: the units of an earlier time. Only the others can have received a row since, perhaps with another time.
-        state: CHANGED in the first search, which also reads the rows' own units; OVERTAKEN in a later one.
+        comparison: The repair that is in progress.
+        selection: The rows to search for.
+        dataset: The dataset that the rows belong to.
+        known: The warm and cold time ranges as of an earlier time. Only ranges that have changed since can have
+            received a row, perhaps with another timestamp.
+        state: The state for rows that are found with different values. It is CHANGED in the first search, which also
+            reads the time ranges of the rows' own timestamps, and OVERTAKEN in later searches.
+
+    Returns:
+        The records of the time ranges that production now has in the warm and cold tiers.
 
     Raises:
-        NotFound: a unit has moved while it was read; retry.
+        NotFound: A time range moved to another tier while it was read. Retry the search.
     """
     stores = comparison.stores
     shape = selection.shape
@@ -93,7 +101,11 @@ def find_moved_rows(
 
 
 def _list_waiting_relations(hot: Connection, dataset: Dataset, columns: Sequence[Column]) -> list[sql.Composable]:
-    """List a child's late table and the sealed rows, in the order in which rows pass through them."""
+    """List the tables that hold rows on their way out of the hot table, in the order in which rows pass through.
+
+    These are a child dataset's table for rows written after their range was moved, and the read-only partitions that
+    are waiting to be copied to the warm tier.
+    """
     tables = [late_partition(hot, dataset)] if dataset.parent else []
     tables.append(sealed_parent(dataset.name))
     return [column_aligner(hot, table, columns)(identifier(table)) for table in tables if relation_exists(hot, table)]

@@ -38,7 +38,7 @@ class TableInspection:
     graph: TableGraph
     dropped_tables: Collection[str]
     unchecked_parents: Mapping[str, str]
-    """The referenced tables that cannot be compared, each with the cause."""
+    """The referenced tables that cannot be compared with the backup, each with the reason."""
 
     def _read_triggers(self, selection: RowSelection) -> list[plan.Trigger]:
         with self.comparison.stores.hot.transaction("describe", selection.shape.name, read_only=True) as connection:
@@ -84,7 +84,7 @@ class TableInspection:
         yield from self.find_reused_keys()
 
     def _find_doubled_totals(self, reference: Reference, choice: plan.TriggerChoice) -> Iterator[str]:
-        """Yield an obstacle for each trigger that, under `--fire all`, could count rows twice in a parent's column.
+        """Yield a message for each trigger that, with `--fire all`, could count rows twice in a parent's total.
 
         The write itself checks every choice, including triggers chosen by name.
         """
@@ -101,11 +101,10 @@ class TableInspection:
                 )
 
     def _find_stale_totals(self, choice: plan.TriggerChoice) -> Iterator[str]:
-        """Yield an obstacle for each trigger that, under `--suppress all`, could leave a total out of date.
+        """Yield a message for each trigger that, with `--suppress all`, could leave a stored total out of date.
 
-        This concerns triggers that update rows which the repair does not restore.
-
-        That a total has its earlier value proves nothing: a count has it after one delete and one insert.
+        This concerns triggers that update rows which the repair does not restore. It proves nothing that a total has
+        the same value as in the backup: a count also has that value after one delete and one insert.
         """
         for trigger in choice.suppressed:
             if trigger.name in self.comparison.request.suppress:
@@ -124,7 +123,7 @@ class TableInspection:
                 )
 
     def _restores_totals(self, trigger: plan.Trigger, table_name: str) -> bool:
-        """Return whether all rows that would fire a trigger return together with their parents in a table."""
+        """Return whether every row that would fire `trigger` is restored along with its parent in `table_name`."""
         child = self.graph.selections[trigger.table]
         is_replaced = RowState.CHANGED in child.chosen_states and child.has_rows(RowState.CHANGED)
         if is_replaced and trigger.reacts_to(RowState.CHANGED, child.shape):
@@ -156,7 +155,7 @@ class TableInspection:
                 yield f"Foreign keys tie together over {limit} in {cycle[0].key.table}. {plan.COPY_HINT}"
 
     def find_reused_keys(self) -> Iterator[str]:
-        """Flag the rows whose key seems to belong to another row today, and yield an obstacle for each table."""
+        """Flag the rows whose key now seems to belong to another row, and yield a message for each such table."""
         if self.comparison.request.trusts_keys:
             return
         for table, key in self.graph.keys:

@@ -27,7 +27,11 @@ _RUNS_OTHER_CODE = re.compile(r"\b(?:execute|call|perform(?!\s+pg_notify\b))\b",
 
 @dataclass(frozen=True, slots=True)
 class TableColumn:
-    """A column. An UPDATE cannot set one that is generated, or an identity that is GENERATED ALWAYS."""
+    """A column of a table that is being repaired.
+
+    An UPDATE cannot set a generated column (`is_generated`), or an identity column that is GENERATED ALWAYS
+    (`is_identity`).
+    """
 
     name: str
     pg_type: str
@@ -40,10 +44,10 @@ class TableShape:
     """The columns that a repair uses to identify, compare and copy the rows of one table.
 
     Attributes:
-        columns: those that both tables have, with the same type.
-        key: empty if no row can be identified.
-        compared: the names of the columns in which a row can have changed.
-        is_narrowed: only the requested columns are compared.
+        columns: The columns that the table has, with the same type, both in the backup and in production.
+        key: The columns that identify a row. It is empty if the table has no usable key.
+        compared: The names of the columns that are compared to decide whether a row has changed.
+        is_narrowed: Whether only the columns that the user has requested are compared.
     """
 
     name: str
@@ -56,7 +60,10 @@ class TableShape:
 def plan_shape(
     table: str, earlier: Sequence[TableColumn], today: Sequence[TableColumn], key: Sequence[str], only: Collection[str]
 ) -> TableShape:
-    """Match a table's earlier columns with today's. Raises BadArgument if one of `only` cannot be compared."""
+    """Match a table's columns in the backup (`earlier`) with its columns in production (`today`).
+
+    Raises BadArgument if one of the columns in `only` cannot be compared.
+    """
     earlier_types = {column.name: column.pg_type for column in earlier}
     columns = [column for column in today if earlier_types.get(column.name) == column.pg_type]
     settable = [column.name for column in columns if not (column.is_generated or column.is_identity)]
@@ -123,10 +130,10 @@ class Trigger:
     """A trigger or rule on a table that is being repaired.
 
     Attributes:
-        relation: the table, or the partition that has it.
-        columns: those of `UPDATE OF`.
-        source: the body of its function, or the rule's definition.
-        skips_moves: it has the `tiering.moving` clause.
+        relation: The table or partition on which the trigger is defined.
+        columns: The columns in the trigger's `UPDATE OF` clause.
+        source: The body of the trigger's function, or the rule's definition.
+        skips_moves: Whether the trigger has a WHEN clause that skips it while the setting `tiering.moving` is on.
     """
 
     table: str
@@ -148,21 +155,24 @@ class Trigger:
 
     @property
     def stamped_column(self) -> str:
-        """The column that it sets to the current time, if it does nothing else."""
+        """The column that the trigger sets to the current time, if that is all it does; otherwise empty."""
         return find_stamped_column(self.source)
 
     @property
     def updated_tables(self) -> set[str]:
-        """The tables that it updates, without their schemas, as far as its own source shows."""
+        """The tables that the trigger updates, without their schemas, as far as its own source code shows."""
         return {_fold_name(updated or merged) for updated, merged in _UPDATES.findall(self.source)}
 
     @property
     def runs_other_code(self) -> bool:
-        """Whether it runs dynamic SQL or calls a routine, so that its source does not show what it writes."""
+        """Whether the trigger runs dynamic SQL or calls a routine, so its source does not show what it writes."""
         return _RUNS_OTHER_CODE.search(self.source) is not None
 
     def reacts_to(self, state: RowState, shape: TableShape) -> bool:
-        """Return whether writing a row in this state fires it."""
+        """Return whether this trigger fires when a missing row is inserted or a changed row is updated.
+
+        `state` says which of the two is meant.
+        """
         if state is RowState.MISSING:
             return self.on_insert
         updated = {*shape.compared, *(column.name for column in shape.columns if column.is_generated)}
@@ -179,7 +189,10 @@ class Trigger:
 
 @dataclass(frozen=True, slots=True)
 class TriggerChoice:
-    """What happens to the triggers whose effect is not known to be harmless."""
+    """The application's triggers that a repair fires, those that it suppresses, and those still undecided.
+
+    A trigger that is known to be harmless may be in none of the lists.
+    """
 
     fired: list[Trigger] = field(default_factory=list)
     suppressed: list[Trigger] = field(default_factory=list)
@@ -217,7 +230,7 @@ def choose_triggers(
 
 
 def describe_triggers(triggers: Iterable[Trigger]) -> str:
-    """List triggers for a message. Those of a table's partitions appear once."""
+    """Join the triggers' names for a message. A trigger on several partitions of a table appears once."""
     return ", ".join(dict.fromkeys(map(str, triggers)))
 
 

@@ -25,7 +25,10 @@ _WRONG_COLUMN_OR_TYPE = ("42703", "42804", "42883", "22")
 
 
 def check_table_request(stores: Stores, request: RepairRequest) -> None:
-    """Raise BadArgument or RowsRefused for what is known to be wrong, and warn of what probably is."""
+    """Check a request to repair a table, before the backup is restored.
+
+    Raises BadArgument or RowsRefused if the request is certainly wrong, and logs a warning if it probably is.
+    """
     if request.into and catalog.find_table(stores.hot, request.into):
         raise errors.BadArgument(
             "repair into",

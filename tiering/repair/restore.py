@@ -1,4 +1,4 @@
-"""Restore the stores of a side copy to scratch servers."""
+"""Restore backups to temporary servers, from which a repair reads the earlier rows."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from tiering.model.text import format_time
 
 @contextmanager
 def restore_stores(names: Sequence[StoreName], at: datetime) -> Iterator[list[RestoredStore]]:
-    """Yield the running copies, which are removed on exit. Raises NotFound if no backup reaches that time."""
+    """Restore the named databases to temporary servers as of `at`, and yield them. They are removed on exit.
+
+    Raises NotFound if no backup reaches that time.
+    """
     settings, catalogue = open_configured_catalogue()
     with ExitStack() as cleanup:
         copies = []
@@ -34,7 +37,7 @@ def restore_stores(names: Sequence[StoreName], at: datetime) -> Iterator[list[Re
 
 
 def _find_last_dump(backups: StoreBackups, at: datetime) -> datetime:
-    """Return the last time up to `at` that a replica set's backups reach without an archive of the oplog."""
+    """Return the time of the last MongoDB dump up to `at`, for a replica set whose oplog is not archived."""
     times = [consistent_at(entry.backup) for entry in backups.snapshots()]
     if min(times) > at:
         cause = f"the oldest backup is from {format_time(min(times))}, which is after the time that you chose"

@@ -19,12 +19,13 @@ from tiering.stores.opening import Stores
 def open_side_copy(
     stores: Stores, names: Sequence[StoreName], at: datetime, keep_hours: float | None
 ) -> Iterator[tuple[Stores, datetime]]:
-    """Yield the restored stores, and the time that the first has reached. Unless kept, they are removed on exit.
+    """Yield connections to a backup restored as of `at`, and the time that its first database has reached.
 
-    The lake is not restored: its objects never change, and the sweep keeps superseded ones for the restore window.
+    The temporary servers are removed on exit, unless `keep_hours` keeps them. The Parquet files on S3 are not restored:
+    they never change, and the cleanup job keeps replaced files for as long as backups can be restored.
 
     Raises:
-        NotFound: no backup reaches that time.
+        NotFound: No backup reaches that time.
     """
     settings = load_settings()
     with ExitStack() as cleanup:

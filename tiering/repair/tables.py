@@ -1,7 +1,7 @@
 """Restore a table's selected rows from a backup, together with their child rows and any missing parents.
 
-Children are selected by their parent's selection, not by its absence. Otherwise a repair that was killed after it had
-inserted the parents would never bring their children back.
+A child row is selected whenever its parent is selected, even if the parent is not missing. Otherwise a repair that was
+killed after it had inserted the parents would never bring their children back.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ class TableComparison(Comparison):
 
     _graph: TableGraph = field(default_factory=TableGraph)
     _ancestors: set[str] = field(default_factory=set)
-    """The tables that were examined only because rows refer to them."""
+    """The tables that are part of the repair only because selected rows refer to them."""
     _unchecked_parents: dict[str, str] = field(default_factory=dict)
     _last_compared: dict[str, int] = field(default_factory=dict)
-    """By table, the number of the last row that was looked up."""
+    """For each table, the number of the last selected row that was looked up in production."""
     _earlier_units: dict[str, list[UnitRecord]] = field(default_factory=dict)
     _known_units: dict[str, list[UnitRecord]] = field(default_factory=dict)
     _dropped_tables: list[str] = field(default_factory=list)
@@ -136,7 +136,10 @@ class TableComparison(Comparison):
         return self.request.inserts and not self.request.into
 
     def _add_table(self, table: str) -> None:
-        """Prepare the selection of a table. Raises SchemaMismatch."""
+        """Add a table to the repair, and create its work tables on the restored server.
+
+        Raises SchemaMismatch if the backup's rows cannot be restored into the table in production.
+        """
         dataset = find_dataset(self.stores, table)
         shape = self._plan_shape(table, dataset)
         chosen_states = self.request.chosen_states
@@ -161,7 +164,7 @@ class TableComparison(Comparison):
                     self.unchecked.append(key.table)
 
     def _select_parents(self) -> None:
-        """Select and look up the rows that pending rows refer to, and so on for those that are missing too."""
+        """Select the parents of the rows to write and look them up in production, repeating for missing parents."""
         children = list(self._selections.values())
         while children:
             child = children.pop(0)
@@ -176,7 +179,10 @@ class TableComparison(Comparison):
                     children.append(parent)
 
     def _add_ancestor(self, table: str) -> None:
-        """Add a referenced table, if it can be compared. Otherwise only its foreign key protects the children."""
+        """Add a referenced table to the repair, if it can be compared with the backup.
+
+        Otherwise, only the foreign key itself keeps child rows from being restored without their parents.
+        """
         self._ancestors.add(table)
         if not (catalog.is_readable(self.stores.hot, table) and catalog.is_readable(self.side.hot, table)):
             self._leave_out_ancestor(table, "it cannot be read")
@@ -397,7 +403,7 @@ class TableComparison(Comparison):
         return False
 
     def _list_keys_to_moved_rows(self, dataset: Dataset) -> list[str]:
-        """List the names of a dataset's foreign keys whose referenced rows may have moved.
+        """List the names of a dataset's foreign keys whose referenced rows may have left the hot tier.
 
         PostgreSQL's error contains the violated constraint's name, whatever the server's language.
         """

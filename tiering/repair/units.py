@@ -1,4 +1,4 @@
-"""Choose the warm and cold units that a repair reads, and untier those that it has to write to."""
+"""Choose the warm and cold time ranges that a repair reads, and move those it writes to back to the hot tier."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
 _ACTOR_PREFIX = "repair by "
-"""The prefix of the actor in the audit trail when a repair moves units back to the hot tier.
+"""The prefix of the actor in the audit trail when a repair moves time ranges back to the hot tier.
 
-It lets the next repair release the units that an interrupted repair has kept hot.
+It lets the next repair find the ranges that an interrupted repair has kept hot, and allow them to move again.
 """
 
 
 def list_stored_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
-    """List a dataset's warm and cold units."""
+    """List the records of a dataset's time ranges that are in the warm or cold tier."""
     records = stores.ledger.units(dataset.name, fingerprints=False)
     return [record for record in records if record.tier is not Tier.EXPIRED]
 
 
 def list_expired_units(stores: Stores, dataset: Dataset) -> list[Unit]:
-    """List the expired units of a dataset's family."""
+    """List the time ranges that have expired in a dataset, or in its top-level parent if it is a child dataset."""
     records = stores.ledger.units(dataset.root.name, fingerprints=False)
     return [record.unit for record in records if record.tier is Tier.EXPIRED]
 
 
 def list_changed_units(records: Sequence[UnitRecord], others: Sequence[UnitRecord]) -> list[UnitRecord]:
-    """Return the unit records that are new or changed compared with `others`, ignoring storage class changes."""
+    """Return the time range records that are new or changed compared with `others`, ignoring storage classes."""
     versions = {(other.unit, other.sha256 or other.changed_at) for other in others}
     return [record for record in records if (record.unit, record.sha256 or record.changed_at) not in versions]
 
 
 def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[[UnitRecord], None]) -> None:
-    """Call `load` with each of the side copy's units whose rows may differ today, newest first."""
+    """Call `load` for each of the backup's warm and cold time ranges that may differ today, newest first."""
     stores = comparison.stores
     begins = _find_touched_begins(comparison, dataset)
     records = [record for record in list_stored_units(comparison.side, dataset) if record.unit.begin in begins]
@@ -64,9 +64,10 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
 
 
 def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[datetime]:
-    """Return the starts of the units that have late rows, or whose copy has changed since the backup.
+    """Return the starts of the warm and cold time ranges whose rows may have changed since the backup.
 
-    A change in any related table counts, because child rows are selected through their parents.
+    These are the ranges that were written to after their move, are being moved, or have a new copy. A change in any
+    related table counts, because child rows are selected through their parents.
     """
     stores = comparison.stores
     begins: set[datetime] = set()
@@ -80,7 +81,10 @@ def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[dateti
 
 
 def untier_blocking_units(comparison: Comparison, root: Dataset, now: datetime, actor: str) -> bool:
-    """Bring back the units of a family that pending rows need in the hot tier. Return whether there were any."""
+    """Move the time ranges that the repair has to write to back to the hot tier; return whether there were any.
+
+    This covers the dataset `root` and its child datasets. Ranges under a legal hold stay where they are.
+    """
     stores = comparison.stores
     units = [entry.unit for entry in list_tiered_units(stores, root)]
     blocking_units: dict[datetime, Unit] = {}
@@ -101,7 +105,7 @@ def untier_blocking_units(comparison: Comparison, root: Dataset, now: datetime, 
 
 
 def release_untiered_units(stores: Stores, root: Dataset, actor: str) -> None:
-    """Let the policy move the units again that this repair, or a killed one, has untiered."""
+    """Let the time ranges that this or an interrupted repair brought back to the hot tier move out again."""
     for begin, end in _list_own_ranges(stores, root):
         resume_tiering(stores, root, begin, end, _ACTOR_PREFIX + actor)
 

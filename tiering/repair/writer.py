@@ -1,6 +1,7 @@
-"""Write the pending rows of some tables in short transactions: parents first, and the rows of a cycle together.
+"""Write a repair's rows to production in short transactions, parents first.
 
-The side copy is never read during a transaction, which holds locks on the owner's rows.
+Rows that form a foreign key cycle are written together. The restored backup is never read during a transaction, because
+the transaction holds locks on the application's rows.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
 from tiering.stores.progress import Progress
 
 REPLICA_LAG_SECONDS = 10.0
-"""The replica lag at which writes pause, for a table that is not a dataset and so has no setting."""
+"""The replica lag at which a repair pauses its writes to a table that is not a dataset in the policy file."""
 
 
 def create_pacer(stores: Stores, selection: RowSelection) -> WritePacer:
@@ -40,11 +41,13 @@ def create_pacer(stores: Stores, selection: RowSelection) -> WritePacer:
 class TableWriter:
     """Writes a repair's rows to production's tables, and records which rows were rejected.
 
-    The private write methods return the number of rows that are no longer pending.
+    The private write methods return the number of rows that no longer need to be written.
 
     Attributes:
-        require_own_keys: called when somebody has inserted a missing row's key, before its children are written.
-        needs_untier: whether the cause of a refusal may be a parent that has moved.
+        require_own_keys: A function that raises an error if keys seem to have been reused. It is called when another
+            session has inserted a missing row's key, before that row's children are written.
+        needs_untier: A function that returns whether a write error may be caused by a parent row that has moved out of
+            the hot tier.
     """
 
     stores: Stores
@@ -56,7 +59,7 @@ class TableWriter:
     """The error causes of the rows that were rejected since the last successful write."""
 
     def write(self) -> None:
-        """Write every pending row that production accepts. Raises WrongOutcome."""
+        """Write every chosen row that production accepts. Raises WrongOutcome if the result would be wrong."""
         components = self.graph.list_components()
         has_begun = any(selection.has_rows(RowState.WRITTEN) for selection in self.graph.selections.values())
         if self.triggers.fired and not has_begun and fits_one_transaction(self.graph.selections.values()):
@@ -67,7 +70,7 @@ class TableWriter:
 
     @cached_property
     def _watched_tables(self) -> list[str]:
-        """The tables that the repair writes, if a trigger could write them too."""
+        """The tables that the repair writes, and that fired triggers must not write. Empty if no trigger fires."""
         if not self.triggers.fired:
             return []
         summaries = [selection.summarize() for selection in self.graph.selections.values()]
@@ -87,7 +90,7 @@ class TableWriter:
         ]
 
     def _write_at_once(self, components: Sequence[Sequence[RowSelection]]) -> None:
-        """Write all in one transaction, so that nothing is written if the triggers make the repair wrong."""
+        """Write all rows in one transaction, so that nothing is written if the triggers produce a wrong result."""
         create_pacer(self.stores, next(iter(self.graph.selections.values()))).wait()
         is_whole = not self._narrowed_tables
         try:
@@ -206,7 +209,7 @@ class TableWriter:
         return sum(map(len, results))
 
     def _leave_out_taken_keys(self, batches: Sequence[RowBatch]) -> list[RowBatch]:
-        """Record the missing rows that somebody has inserted, and return the batches without them."""
+        """Record which missing rows another session has inserted, and return the batches without those rows."""
         remaining_batches = []
         for batch in batches:
             shape = batch.shape
@@ -227,7 +230,7 @@ def _has_inserts_and_updates(component: Sequence[RowSelection]) -> bool:
 
 
 def _read_steps(components: Sequence[Sequence[RowSelection]], states: Sequence[RowState]) -> list[list[RowBatch]]:
-    """Read all rows to write, as one step for each component and state."""
+    """Read all rows to write, with one list of batches for each group of tables and each of `states`."""
     steps = []
     for component, state in product(components, states):
         batches = []

@@ -1,1 +1,1 @@
-"""The statements of a repair, on the side copy and on production."""
+"""The SQL statements and MongoDB commands that a repair runs on the restored backup and on production."""

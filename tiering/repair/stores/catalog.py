@@ -1,4 +1,4 @@
-"""Describe tables, and create dropped ones as the side copy has them."""
+"""Read table definitions from PostgreSQL's catalog, and recreate dropped tables as they are in the backup."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _UNVALIDATED = "tiering repair has yet to validate it"
 
 
 def find_table(database: Postgres, name: str) -> str | None:
-    """Return `schema.name` of a table, or of the table that it is a partition of."""
+    """Return `schema.name` of a table, or of its partitioned table if it is a partition; None if not found."""
     statement = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                    WHERE c.oid = coalesce(pg_partition_root(to_regclass(%(name)s)), to_regclass(%(name)s))
                      AND relkind IN ('r', 'p')"""
@@ -88,7 +88,7 @@ def read_foreign_keys(database: Postgres) -> list[tuple[str, ForeignKey]]:
 
 
 def read_sequence_positions(database: Postgres, table: str) -> dict[str, int]:
-    """Return, by column, the last value that its sequence has issued."""
+    """Return, for each of a table's columns that has a sequence, the last value that the sequence has issued."""
     with database.transaction("describe", table) as connection:
         return read_last_values(connection, table)
 
@@ -105,10 +105,10 @@ def read_unique_keys(database: Postgres, table: str) -> list[list[str]]:
 
 
 def script_dropped_tables(side: Postgres, hot: Postgres, tables: Sequence[str]) -> str:
-    """Return the SQL that creates dropped tables, and the foreign keys that other tables have lost with them.
+    """Return the SQL that recreates dropped tables, and the foreign keys that other tables lost with them.
 
     Raises:
-        Unsupported: one is a hypertable, or others inherit from it.
+        Unsupported: A dropped table was a hypertable, or other tables inherited from it.
     """
     members_query = f"""{TREE} SELECT nspname || '.' || relname, relispartition
                         FROM tree JOIN pg_class c ON c.oid = id JOIN pg_namespace n ON n.oid = relnamespace"""
@@ -143,7 +143,7 @@ def script_dropped_tables(side: Postgres, hot: Postgres, tables: Sequence[str]) 
 
 
 def create_tables(hot: Postgres, subject: str, script: str) -> None:
-    """Run the result of `script_dropped_tables` in one transaction."""
+    """Recreate dropped tables in production, by running the SQL of `script_dropped_tables` in one transaction."""
     try:
         # Not a pooled connection, because the script changes the session's settings.
         with closing(hot.connect("repair")) as connection, map_errors("create", subject), connection:
@@ -154,7 +154,10 @@ def create_tables(hot: Postgres, subject: str, script: str) -> None:
 
 
 def validate_foreign_keys(hot: Postgres, table: str) -> list[str]:
-    """Validate the keys to a table that this or a killed repair has added. Return a warning for each that fails."""
+    """Validate the foreign keys to `table` that this repair or an interrupted one has recreated as NOT VALID.
+
+    Return a warning for each foreign key that fails validation.
+    """
     listing = """SELECT conrelid::regclass::text, conname FROM pg_constraint
                  WHERE confrelid = to_regclass(%s) AND obj_description(oid, 'pg_constraint') = %s"""
     validate = "ALTER TABLE {0} VALIDATE CONSTRAINT {1}; COMMENT ON CONSTRAINT {1} ON {0} IS NULL"

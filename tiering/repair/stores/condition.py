@@ -1,4 +1,7 @@
-"""Evaluate a user's condition on the side copy: as one expression, read-only, and without superuser rights."""
+"""Evaluate a user's `--where` condition on the restored backup: read-only, and without superuser rights.
+
+The condition must be a single SQL expression.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +33,10 @@ _CREATE_READER = """
         RETURN;
     END $$"""
 _READER_ROLE = "pg_database_owner"
-"""The role that evaluates the user's condition.
+"""The PostgreSQL role that evaluates the user's `--where` condition.
 
-It is predefined, so no role is left on a shared scratch server. Unlike pg_read_all_data, it cannot read passwords.
+The role is predefined, so no role is left behind on a shared temporary server. Unlike pg_read_all_data, it cannot read
+passwords.
 """
 
 # The server analyzes all statements of a cursor before it refuses to have two. So nothing is planned or executed.
@@ -50,7 +54,7 @@ _PARSE = """
 
 
 def build_select(connection: Connection, relation: sql.Composable, alias: str, condition: str) -> str:
-    """Return a SELECT that has a condition on a relation."""
+    """Return the text of a SELECT from `relation` that has the user's `condition` as its WHERE clause."""
     select = sql.SQL("SELECT FROM (SELECT * FROM {}) {} WHERE ").format(relation, sql.Identifier(alias))
     return f"{select.as_string(connection)}(\n{condition}\n)"
 
@@ -67,7 +71,7 @@ def parse_select(connection: Connection, statement: str, times: TimeSettings) ->
 
 
 def without_reader_grants(script: str) -> str:
-    """Return the side copy's definitions without the rights that `filter_relation` has granted."""
+    """Remove from a dump of table definitions the GRANT statements that `filter_relation` has caused."""
     return re.sub(rf'^GRANT SELECT ON TABLE .* TO "?{_READER_ROLE}"?;$', "", script, flags=re.MULTILINE)
 
 

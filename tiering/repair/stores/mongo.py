@@ -31,14 +31,14 @@ _INDEXES = "tiering_repair_indexes"
 
 @dataclass(slots=True)
 class DocumentEntry:
-    """The state of a selected document.
+    """The state of one document that is selected for a repair.
 
     Attributes:
-        key: its `_id`, as `document_keys` returns it.
-        at: its time; the start of its unit, if it was found in one.
-        today_digest: the hash of the compared fields of today's version.
-        today: the beginning of today's text of the first fields that differ.
-        is_doubted: the document was written, but was then missing or different in the hot collection.
+        key: The document's `_id`, in the form that `document_keys` returns.
+        at: The document's timestamp, or the start of its time range if it was found in the warm or cold tier.
+        today_digest: The hash of the compared fields in production's version of the document.
+        today: For the first fields that differ, the field's name and the beginning of its value in production.
+        is_doubted: Whether the document was written, but was then missing or different in the hot collection.
     """
 
     key: bytes
@@ -68,24 +68,24 @@ class DocumentSelection:
                 collection.bulk_write(writes, ordered=False)
 
     def clear_refusals(self, state: RowState) -> None:
-        """Forget why the documents in a state were refused, before they are tried again."""
+        """Clear the recorded write errors of the documents in `state`, before they are tried again."""
         with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
             collection.update_many({"state": state, "refusal": {"$ne": ""}}, {"$set": {"refusal": ""}})
 
     def refuse_remaining(self, state: RowState, cause: str) -> None:
-        """Set `cause` as the refusal of every document in `state` that has no refusal yet."""
+        """Record `cause` as the write error of every document in `state` that has no error yet."""
         with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
             collection.update_many({"state": state, "refusal": ""}, {"$set": {"refusal": cause}})
 
     def read(self, states: Collection[RowState], count: int = BATCH_DOCUMENTS) -> Iterator[dict[bytes, DocumentEntry]]:
-        """Yield the entries in some states by their keys, `count` at a time."""
+        """Yield the entries that are in one of `states`, in dictionaries by key with up to `count` entries."""
         last_key = b""
         while entries := self._find({"_id": {"$gt": last_key}, "state": {"$in": list(states)}}, count):
             yield entries
             last_key = next(reversed(entries))
 
     def find_missing(self, keys: Sequence[bytes]) -> dict[bytes, DocumentEntry]:
-        """Return the entries with these keys that count as missing."""
+        """Return the entries with these keys whose documents have not been found in production."""
         return self._find({"_id": {"$in": keys}, "state": RowState.MISSING}, len(keys))
 
     def _find(self, query: Mapping[str, Any], count: int) -> dict[bytes, DocumentEntry]:
@@ -139,9 +139,9 @@ def read_earlier_indexes(side: MongoDatabase, collection: str) -> list[dict[str,
 
 
 def allow_any_document(side: MongoDatabase, collection: str) -> None:
-    """Drop a restored collection's indexes, so that its moved documents can be inserted into it.
+    """Drop a restored collection's indexes, so that documents from the warm and cold tiers can be added to it.
 
-    Their unique values may have been reused by other documents.
+    A unique index could reject them, because other documents may have reused their values.
     """
     side.guard = None  # it would refuse a copy of the database
     with side.open_collection(collection, "prepare", None) as handle:

@@ -24,7 +24,10 @@ CYCLE_BATCH_ROWS = BATCH_ROWS // 2
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A foreign key between two selections. Methods that change rows return how many."""
+    """A foreign key between the rows that a repair has selected in a child table and in its parent table.
+
+    Methods that select, exclude or flag rows return the number of those rows.
+    """
 
     child: RowSelection
     parent: RowSelection
@@ -67,22 +70,25 @@ class Reference:
         return self.child.execute(template, **self.parts)
 
     def claim_parents(self) -> int:
-        """Include the parents that `release_referenced` excluded again, if a row to be written refers to them."""
+        """Include the missing parent rows in the repair again if a row that will be written refers to them.
+
+        This reverses `RowSelection.release_referenced` for the parents that are still needed.
+        """
         template = """UPDATE {parent} p SET tiering_state = 'missing' WHERE tiering_state = 'unneeded'
                       AND EXISTS (SELECT FROM {selected} s WHERE {refers} AND {is_pending})"""
         return self.child.execute(template, **self.parts)
 
     def has_missing_parent(self) -> bool:
-        """Return whether a pending row refers to a missing one."""
+        """Return whether a row that is to be written refers to a parent that is missing from production."""
         return self._has_parent(sql.SQL("p.tiering_state = 'missing'"))
 
     def has_parent_with_earlier_values(self, names: Collection[str]) -> bool:
-        """Return whether the parent of a pending row will have its earlier values in some columns."""
+        """Return whether a row to be written has a parent that will have the backup's values in `names`."""
         states = sql.Literal(list(self.parent.chosen_states))
         return self._has_parent(sql.SQL("(p.tiering_state = ANY({}) OR {})").format(states, self._are_unchanged(names)))
 
     def has_parent_outside(self, states: Sequence[RowState]) -> bool:
-        """Return whether the parent of a pending row is in none of these states."""
+        """Return whether a row that is to be written has a parent that is in none of these states."""
         return self._has_parent(sql.SQL("p.tiering_state <> ALL({})").format(sql.Literal(list(states))))
 
     def read_parents(self, numbers: Sequence[int]) -> RowBatch:
@@ -146,7 +152,7 @@ class Reference:
         )
 
     def flag_parents(self, numbers: Sequence[int]) -> int:
-        """Flag the keys of these parents as used again, if a pending row refers to them."""
+        """Flag the keys of the numbered parent rows as reused, if a row that is to be written refers to them."""
         template = """UPDATE {parent} p SET tiering_finding = 'reused' WHERE tiering_number = ANY({numbers})
                       AND EXISTS (SELECT FROM {selected} s WHERE {refers} AND {is_pending})"""
         return self.child.execute(template, numbers=list(numbers), **self.parts)

@@ -1,7 +1,8 @@
-"""Look up a batch of rows in production, or copy it there. Functions join the caller's transaction.
+"""Look up a batch of rows in production, or copy it there. The functions run in the caller's transaction.
 
-Values travel as PostgreSQL's text, which does not depend on a server's type OIDs. They are compared as text too,
-because types such as `json` have no equality, and that of others overlooks changes, as of case in `citext`.
+Values are transferred in PostgreSQL's text format, which does not depend on a server's type OIDs. They are also
+compared as text, because types such as `json` have no equality operator, and the operators of other types overlook
+changes, such as a change of case in `citext`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from tiering.stores.postgres.rows.children import columns_equal
 
 Texts = list[str | None]
 FoundRow = tuple[int, Texts, datetime | None]
-"""The number of a selected row, with the digests and the time of today's version."""
+"""A selected row that was found in production: its number, and its column digests and timestamp there."""
 
 NO_TIME = sql.SQL("NULL::timestamptz")
 _DIGEST = """CASE WHEN octet_length({0}::text) <= 100 THEN {0}::text
@@ -66,7 +67,7 @@ def json_literal(rows: Iterable[object]) -> sql.Composable:
 
 
 def batch_relation(columns: Sequence[TableColumn], rows: Sequence[SelectedRow], names: Sequence[str]) -> sql.Composed:
-    """Return the relation `b` with the named columns of some rows, and their `tiering_number`."""
+    """Return SQL for a subquery named `b` that contains these rows: the named columns and `tiering_number`."""
     places = [place for place, column in enumerate(columns) if column.name in names]
     values = []
     for index, place in enumerate(places, 1):
@@ -132,7 +133,7 @@ def create_copy(connection: Connection, table: str, columns: Sequence[TableColum
 
 
 def fill_copy(connection: Connection, table: str, columns: Sequence[TableColumn], rows: Sequence[SelectedRow]) -> None:
-    """Add rows to the table of `create_copy`."""
+    """Insert rows from the backup into the new table that `create_copy` has created."""
     names = [column.name for column in columns]
     batch = batch_relation(columns, rows, names)
     execute_format(connection, "INSERT INTO {} SELECT {} FROM {}", table, column_list(names), batch)

@@ -36,10 +36,16 @@ GROUP_BYTES_MAX = 64 << 20
 """The size limit for rows that must be written in one transaction, and may therefore exceed a batch."""
 
 PRESENT = "present"
-"""A row that is selected only because another refers to it may be `present` or `unneeded`. Neither is reported."""
+"""The state of a row that exists in production, and was selected only because another row refers to it.
+
+Such a row is `unneeded` instead if it is missing and no restored row needs it. Neither state is reported.
+"""
 REUSED = "reused"
 DIFFERS = "differs"
-"""With REUSED, a value of `tiering_finding`. The keys of rows with either flag are shown to the user."""
+"""The flag for a row that still differs from the backup after the repair has written it.
+
+Like REUSED, it is a value of the column `tiering_finding`. The keys of flagged rows are shown to the user.
+"""
 
 _CREATE = """
     CREATE SCHEMA IF NOT EXISTS tiering_repair;
@@ -75,8 +81,8 @@ class RowSelection:
     """The rows of one table that a repair covers. Each counts as missing until it is found in production.
 
     Attributes:
-        number: distinguishes its work tables.
-        chosen_states: the states of the rows that are to be written.
+        number: The number in the names of this selection's work tables, which is different for each table.
+        chosen_states: The rows in these states, missing or changed, are written to production.
     """
 
     side: Postgres
@@ -87,19 +93,19 @@ class RowSelection:
 
     @property
     def tiered_dataset(self) -> Dataset | None:
-        """The table's dataset, if its rows move."""
+        """The table's dataset if its rows are moved to the warm and cold tiers, otherwise None."""
         return self.dataset if self.dataset and self.dataset.is_tiered else None
 
     def work_table(self, role: str) -> str:
-        """Return the name of one of this selection's work tables.
+        """Return the name of one of this selection's work tables on the restored server.
 
-        `role` is `selected` (the selected rows), `earlier` (all rows of the backup), `moved` (the backup's moved rows)
-        or `loaded` (one loaded unit).
+        `role` is `selected` (the selected rows), `earlier` (all rows of the backup), `moved` (the backup's rows from
+        the warm and cold tiers) or `loaded` (the rows of the one time range that is being read).
         """
         return f"tiering_repair.{role}_{self.number}"
 
     def time_of(self, alias: str) -> sql.Composable:
-        """Return the expression of a row's time, as it compares with the bounds of units."""
+        """Return SQL for a row's timestamp as a timestamptz, to compare with the bounds of time ranges."""
         dataset = self.tiered_dataset
         return as_timestamptz(dataset, sql.Identifier(alias, dataset.time_column)) if dataset else NO_TIME
 
@@ -131,7 +137,7 @@ class RowSelection:
 
     @contextmanager
     def load_unit(self, names: Sequence[str]) -> Iterator[Connection]:
-        """Yield a transaction in which the table `loaded` is empty, and has these columns."""
+        """Recreate the work table `loaded` with these columns, and yield a transaction in which to fill it."""
         create = "DROP TABLE IF EXISTS {loaded}; CREATE UNLOGGED TABLE {loaded} AS SELECT {names} FROM {moved} LIMIT 0"
         self.execute(create, names=column_list(names))
         with self.side.transaction("compare", self.shape.name) as connection:
@@ -139,7 +145,7 @@ class RowSelection:
         self.execute("ANALYZE {loaded}")
 
     def add_moved_rows(self, relation: sql.Composable, names: Sequence[str]) -> None:
-        """Add moved rows to the backup's rows that are compared, skipping keys that already have a newer version."""
+        """Add warm or cold rows to the backup's rows to compare, skipping keys that have a newer version."""
         self.execute(
             """INSERT INTO {moved} ({names}) SELECT {names} FROM (SELECT * FROM {relation}) m
                WHERE NOT EXISTS (SELECT FROM {earlier} e WHERE {same})""",
@@ -149,7 +155,10 @@ class RowSelection:
         )
 
     def select_where(self, condition: str, times: TimeSettings = TIERING_TIMES) -> None:
-        """Select the earlier rows that satisfy a user's condition, or all if it is empty. Raises BadArgument."""
+        """Select the backup's rows that satisfy the user's condition, or all rows if the condition is empty.
+
+        Raises BadArgument if the condition is invalid.
+        """
         earlier = self.work_table("earlier")
         insert = "INSERT INTO {selected} SELECT *, octet_length(ROW(e.*)::text) FROM {rows} e; ANALYZE {selected}"
         try:
@@ -180,7 +189,7 @@ class RowSelection:
         return sql.SQL("s.tiering_state = ANY({})").format(sql.Literal(states))
 
     def unchanged_condition(self, alias: str, names: Collection[str]) -> sql.Composed:
-        """Return the condition that a row was found with its earlier values in some compared columns."""
+        """Return the SQL condition that a row was found in production with the backup's values in `names`."""
         today = sql.Identifier(alias, "tiering_today")
         tests = [sql.SQL("{} IS NOT NULL").format(today)]
         for name in names:
@@ -194,11 +203,11 @@ class RowSelection:
         return sql.SQL("({} AND NOT {})").format(self.writes_condition(key.columns), is_attached)
 
     def attaches_rows(self, key: ForeignKey) -> bool:
-        """Return whether a pending row gets a parent that it does not have today."""
+        """Return whether the repair will link a row to a parent that the row does not have in production."""
         return self._has_referring_row(key, self.attaches_condition(key))
 
     def writes_reference(self, key: ForeignKey) -> bool:
-        """Return whether a pending row refers to another by a foreign key."""
+        """Return whether any row that is to be written refers to another row through the foreign key `key`."""
         return self._has_referring_row(key, self.writes_condition(key.columns))
 
     def _has_referring_row(self, key: ForeignKey, condition: sql.Composable) -> bool:
@@ -244,7 +253,10 @@ class RowSelection:
         self.execute(_RECORD_FOUND, found=sql.SQL(select).format(json_literal(rows)), state=state)
 
     def record_loaded(self, state: RowState) -> None:
-        """Like `record_found`, for the rows in the table `loaded`."""
+        """Record the missing rows that are in the work table `loaded` as found in production.
+
+        Rows that differ from the backup get `state`.
+        """
         select = "SELECT e.tiering_number, {digests}, {time} FROM {loaded} s JOIN {selected} e ON {same}"
         found = self.compose(select, same=columns_equal("s", self.shape.key, "e"))
         self.execute(_RECORD_FOUND, found=found, state=state)
@@ -257,17 +269,17 @@ class RowSelection:
         self.execute(template, states=json_literal(states.items()))
 
     def record_refusal(self, numbers: Sequence[int], cause: str) -> None:
-        """Record why rows were not written. They stay pending."""
+        """Record why the numbered rows were not written. They remain among the rows to write."""
         template = "UPDATE {selected} SET tiering_refusal = {cause} WHERE tiering_number = ANY({numbers})"
         self.execute(template, cause=cause, numbers=list(numbers))
 
     def clear_refusals(self, state: RowState) -> None:
-        """Forget why the rows in a state were refused, before they are tried again."""
+        """Clear the recorded write errors of the rows in `state`, before they are tried again."""
         template = "UPDATE {selected} SET tiering_refusal = NULL WHERE tiering_state = {state} AND tiering_refusal > ''"
         self.execute(template, state=state)
 
     def refuse_remaining(self, state: RowState, cause: str) -> None:
-        """Set `cause` as the refusal of every row in `state` that has no refusal yet."""
+        """Record `cause` as the write error of every row in `state` that has no error yet."""
         template = """UPDATE {selected} SET tiering_refusal = {cause}
                       WHERE tiering_state = {state} AND tiering_refusal IS NULL"""
         self.execute(template, state=state, cause=cause)
@@ -317,7 +329,7 @@ class RowSelection:
             self.set_states({row.number: RowState.ERASED for row in rows if row.values[0] and is_erased(row.values[0])})
 
     def exclude_expired(self, units: Sequence[Unit]) -> None:
-        """Exclude missing rows from the repair if their time lies in one of the expired `units`."""
+        """Exclude missing rows from the repair if their timestamp is in one of the expired time ranges `units`."""
         self.execute(
             """UPDATE {selected} s SET tiering_state = 'expired' WHERE tiering_state = 'missing' AND {time} <@ (
                    SELECT range_agg(tstzrange(b, e))
@@ -350,17 +362,17 @@ class RowSelection:
         return bool(self.fetch(template))
 
     def measure_pending(self) -> tuple[int, int]:
-        """Return the number of the pending rows, and their bytes."""
+        """Return the number of rows that are still to be written, and their total size in bytes."""
         template = "SELECT count(*), sum(tiering_bytes) FROM {selected} WHERE tiering_state = ANY({states})"
         [(count, size_bytes)] = self.fetch(template, states=list(self.chosen_states))
         return count, size_bytes or 0
 
     def has_rows(self, state: RowState) -> bool:
-        """Return whether a row is in a state."""
+        """Return whether any selected row is in `state`."""
         return bool(self.fetch("SELECT FROM {selected} WHERE tiering_state = {state} LIMIT 1", state=state))
 
     def find_units(self, units: Sequence[Unit], state: RowState, refusal: str = "") -> list[Unit]:
-        """Return the units that contain a row in `state` whose refusal message includes the text `refusal`."""
+        """Return the time ranges that contain a row in `state` whose write error includes the text `refusal`."""
         edges = sorted({unit.begin for unit in units} | {unit.end for unit in units})
         places = self.fetch(
             """SELECT DISTINCT width_bucket(coalesce(tiering_today_at, {time}), {edges}::timestamptz[])
@@ -374,7 +386,7 @@ class RowSelection:
         return [unit for unit in units if unit.begin in begins]
 
     def summarize(self) -> TableDifference:
-        """Count the rows by state, by changed column and by refusal."""
+        """Count the selected rows by state, by changed column and by write error."""
         by_state: dict[str, int] = dict(self.fetch("SELECT tiering_state, count(*) FROM {selected} GROUP BY 1"))
         counts = {state: by_state.get(state, 0) for state in RowState}
         columns = self.fetch(
@@ -399,6 +411,6 @@ class RowSelection:
 
 
 def fits_one_transaction(selections: Collection[RowSelection]) -> bool:
-    """Return whether the pending rows of some tables can be written together."""
+    """Return whether the rows still to be written to these tables are few and small enough for one transaction."""
     sizes = [selection.measure_pending() for selection in selections]
     return sum(count for count, _ in sizes) <= GROUP_ROWS_MAX and sum(size for _, size in sizes) <= GROUP_BYTES_MAX

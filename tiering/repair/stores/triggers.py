@@ -54,9 +54,9 @@ def trigger_exists(connection: Connection, name: str) -> bool:
 
 @contextmanager
 def suppress_triggers(connection: Connection, triggers: Sequence[Trigger]) -> Iterator[None]:
-    """Disable triggers for the block. No other session sees that, but writers of their tables wait for the commit.
+    """Disable triggers during the block. Other sessions do not see that, but their writes wait for the commit.
 
-    `session_replication_role` would need no lock, but a superuser, and it also turns off foreign keys.
+    `session_replication_role` would need no lock, but it requires a superuser, and it also turns off foreign keys.
     """
     # One deadline for all, because the writers of the first partitions wait while we wait for the others.
     deadline = time.monotonic() + LOCK_TIMEOUT_MS / 1000

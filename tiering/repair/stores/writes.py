@@ -31,16 +31,19 @@ _REFUSALS = (
 
 
 class KeysTaken(errors.AlreadyExists):
-    """Somebody has inserted the key of a missing row since the comparison."""
+    """Another session has inserted a row with the key of a missing row since the repair compared the table."""
 
 
 class WrongOutcome(errors.VerificationError):
-    """Further writes would make the repair wrong. The cause consists of whole sentences, with the remedy."""
+    """The repair must stop, because further writes would produce wrong data.
+
+    The error's `cause` consists of whole sentences, and includes the remedy.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RowBatch:
-    """Rows of one table, which are all missing or all changed."""
+    """Rows to write to one table. They are either all missing from production, or all changed there."""
 
     shape: TableShape
     rows: Sequence[SelectedRow]
@@ -53,13 +56,16 @@ class RowBatch:
 
 @dataclass(frozen=True, slots=True)
 class WritePlan:
-    """The writes of one transaction.
+    """The rows that a repair writes to production in one transaction, and the checks on that transaction.
 
     Attributes:
-        steps: in order. The missing rows of one step may refer to each other.
-        watched_tables: the tables to which no trigger may write.
-        is_whole: these are all rows of the repair. Triggers may then update a watched table, since all is read back.
-        parents: rows that these refer to. A total that has its earlier value includes them, so it must stay.
+        steps: The batches of rows, grouped into steps that are written in order. The missing rows of one step may refer
+            to each other.
+        watched_tables: The tables to which no trigger may write.
+        is_whole: Whether the transaction contains all rows of the repair. Triggers may then update a watched table,
+            because all rows are read back and checked.
+        parents: The rows that the written rows refer to. A parent's value that equals the backup's must not change,
+            because such a total already includes the restored rows.
     """
 
     steps: Sequence[Sequence[RowBatch]]
@@ -75,7 +81,7 @@ class WritePlan:
 
     @property
     def subject(self) -> str:
-        """The first table, for errors."""
+        """The name of the first table that is written, for use in error messages."""
         return self.batches[0].shape.name
 
     def side_effect_error(self, effect: str) -> WrongOutcome:
@@ -88,12 +94,13 @@ class WritePlan:
 def write_rows_back(connection: Connection, plan: WritePlan) -> list[dict[int, RowState]]:
     """Write the rows that are unchanged in production since the comparison. Return each batch's new row states.
 
-    A changed row that is not in the table is left out of the result. After an error, roll back.
+    A row to update that is no longer in the table is left out of the result. After an error, the caller must roll back.
 
     Raises:
-        RowsRefused: a row violates a constraint, or a trigger rejects it.
-        KeysTaken: a missing row is there.
-        WrongOutcome: a trigger has changed a written row or a parent's earlier value, or written to a watched table.
+        RowsRefused: A row violates a constraint, or a trigger rejects it.
+        KeysTaken: A row that was missing has been inserted by another session.
+        WrongOutcome: A trigger has changed a written row, changed a parent's value that matched the backup, or written
+            to one of the plan's `watched_tables`.
     """
     tables = {batch.shape.name for batch in plan.batches}
     disabled = [trigger for trigger in plan.triggers.disabled if trigger.table in tables]
