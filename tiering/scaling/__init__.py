@@ -1,6 +1,6 @@
-"""Autoscaling of Redis Cluster masters and PostgreSQL read replicas.
+"""Autoscale Redis Cluster masters and PostgreSQL read replicas.
 
-Start with `api.py`, the scaler. It works on a `Store` (`store.py`), implemented in `redis.py` and `postgres.py`.
+Start with `api.py`. It works on a `ScaledStore` (`store.py`), which `redis.py` and `postgres.py` implement.
 `plan/decide.py` holds the scaling rules.
 """
 

@@ -1,4 +1,7 @@
-"""The scaler: measure a store, decide, and resize it. Raises StoreUnavailable if the store does not respond."""
+"""Measure the load on Redis or PostgreSQL, decide how many nodes it needs, and add or remove nodes.
+
+The functions raise StoreUnavailable if the server does not respond.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +26,18 @@ def open_scaled_store(settings: Settings, scaled: Scaled) -> ScaledStore:
 
 
 def autoscale_if_enabled(settings: Settings, scaled: Scaled, now: datetime) -> ScalingStatus | None:
-    """Take one autoscaling step; return None if the policy file does not scale this store."""
+    """Run one autoscaling step for Redis or PostgreSQL; return None if the policy file does not enable that."""
     _, is_enabled = read_policy(settings, scaled)
     return autoscale_once(open_scaled_store(settings, scaled), now) if is_enabled else None
 
 
 def inspect_store(store: ScaledStore, now: datetime) -> ScalingStatus:
-    """Measure and decide without changing anything."""
+    """Measure the load and return the scaling decision, without adding or removing any node."""
     return store.evaluate(now)[0]
 
 
 def autoscale_once(store: ScaledStore, now: datetime, report: Report = lambda _: None) -> ScalingStatus:
-    """Measure, decide, apply the decision and save the history."""
+    """Measure the load, add or remove nodes if the policy calls for it, and save the measurement."""
     if store.nodes.blocking_reason() and not store.samples_while_blocked:
         return inspect_store(store, now)
     with store.nodes.lock():
@@ -54,12 +57,12 @@ def autoscale_once(store: ScaledStore, now: datetime, report: Report = lambda _:
 
 
 def scale_to(store: ScaledStore, count: int, now: datetime, report: Report = lambda _: None) -> int:
-    """Set the node count manually and return the previous one.
+    """Set the number of Redis masters or PostgreSQL replicas manually, and return the previous number.
 
     Raises:
-        BadArgument: the count is outside the policy's limits.
-        Unsupported: the store is replicated to another region, or its operator is busy.
-        StoreFull: that many nodes cannot hold the data.
+        BadArgument: The count is outside the policy's limits.
+        Unsupported: The database is replicated to another region, or the operator that manages it is busy.
+        StoreFull: That many nodes cannot hold the data.
     """
     if not store.nodes_min <= count <= store.policy.nodes_max:
         cause = f"the policy allows {store.nodes_min} to {store.policy.nodes_max} nodes"
@@ -85,11 +88,13 @@ def scale_to(store: ScaledStore, count: int, now: datetime, report: Report = lam
 def run_on_both_stores(
     settings: Settings, operation: Callable[[ScaledStore], ScalingStatus], report: Report
 ) -> tuple[ScalingStatus | None, ScalingStatus | None]:
-    """Run an operation on Redis and on PostgreSQL. A store that cannot be scaled from here gives None.
+    """Run a scaling operation on Redis and on PostgreSQL, and return both results.
+
+    The result is None for a database that cannot be scaled from this machine.
 
     Raises:
-        TieringError: neither store can be scaled, or Redis cannot and the policy file does not scale PostgreSQL; or
-            the operation failed on Redis, or on a PostgreSQL that the policy file scales.
+        TieringError: Neither database can be scaled, or Redis cannot and the policy file does not scale PostgreSQL. It
+            is also raised if the operation fails on Redis, or on a PostgreSQL that the policy file scales.
     """
     _, scales_postgres = read_policy(settings, Scaled.POSTGRESQL)
     try:
@@ -120,7 +125,7 @@ def _finish_interrupted_resize(nodes: NodeScaler, report: Report) -> None:
 
 
 def _resize(nodes: NodeScaler, count: int, report: Report, reason: str = "") -> bool:
-    """Resize, and return whether the count changed."""
+    """Change the number of nodes to `count`, and return whether it was different before."""
     old_count = nodes.count()
     if count != old_count:
         report(f"{old_count} → {plural(count, 'node')}{reason}")

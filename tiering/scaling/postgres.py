@@ -56,10 +56,10 @@ class CpuReading:
 
 
 class PostgresStore(ScaledStore):
-    """The hot PostgreSQL of an operator or of the embedded stack.
+    """The hot tier's PostgreSQL, whose read replicas are scaled through an operator or as embedded servers.
 
     Raises:
-        Unsupported: no operator is configured and the server is not part of an embedded stack on this machine.
+        Unsupported: No operator is configured, and the server is not an embedded server on this machine.
     """
 
     name = "PostgreSQL"
@@ -102,7 +102,7 @@ class PostgresStore(ScaledStore):
 
     @override
     def require_capacity(self, count: int) -> None:
-        """Do nothing: every server has all the data."""
+        """Do nothing, because every PostgreSQL replica holds all the data, however many replicas there are."""
 
     @override
     def save(self, history: ScalingHistory) -> None:
@@ -110,7 +110,7 @@ class PostgresStore(ScaledStore):
 
 
 class EmbeddedReplicas(NodeScaler):
-    """The replicas of the embedded stack. The history is a file in the stack's directory."""
+    """Scales the read replicas of the embedded PostgreSQL, keeping the scaling history in a local file."""
 
     def __init__(self, url: SecretStr) -> None:
         with closing(Postgres(url, "postgresql/main")) as database:
@@ -156,7 +156,7 @@ class EmbeddedReplicas(NodeScaler):
         self._stack.up()
 
     def measure(self, now: datetime) -> tuple[tuple[CpuUse, ...], float | None]:
-        """Return each reader's CPU use since the saved reading, and the sum: the readers share one machine."""
+        """Return each server's CPU use since the last saved reading, and their sum, as they share one machine."""
         try:
             saved = json.loads(self.load())["reading"]
             earlier = CpuReading(float(saved["clock"]), dict(saved["seconds"]))
@@ -185,12 +185,15 @@ class EmbeddedReplicas(NodeScaler):
         return self._file.read_text() if self._file.exists() else ""
 
     def save(self, history: ScalingHistory) -> None:
-        """Save the history, with the reading that the next measurement starts from."""
+        """Save the scaling history, along with the CPU reading that the next measurement starts from."""
         write_private(self._file, history.to_json(reading=asdict(self._reading) if self._reading else None))
 
 
 class OperatedReplicas(OperatedNodes):
-    """The replicas of CloudNativePG or Aurora. The history is in the ledger database, which every worker can reach."""
+    """Scales the read replicas of CloudNativePG or Aurora.
+
+    The scaling history is kept in the database with Tiering's metadata, which every worker can reach.
+    """
 
     def __init__(self, operator: PostgresOperator, ledger_url: SecretStr) -> None:
         super().__init__(operator)
@@ -199,9 +202,10 @@ class OperatedReplicas(OperatedNodes):
         self._ledger = Postgres(ledger_url, "warm")
 
     def measure(self, now: datetime) -> tuple[tuple[CpuUse, ...], float | None]:
-        """Return each server's CPU use, and the replicas' mean or the primary's use, whichever is higher.
+        """Return each server's CPU use, and the overall utilization on which scaling is decided.
 
-        Without the replicas' metrics it is None, so that an idle primary does not remove a busy replica.
+        The overall value is the replicas' mean or the primary's use, whichever is higher. It is None if the replicas
+        have no metrics, so that an idle primary does not cause a busy replica to be removed.
         """
         readers = self._measure_readers(now)
         primary = self._measure_primary(now)

@@ -42,9 +42,9 @@ from tiering.stores.redis.topology import ClusterMaster
 
 HISTORY_KEY = "tiering:scaling"
 KEPT_FRACTION_MAX = 0.9
-"""The most memory that unevictable keys may fill on average after scaling in.
+"""The largest fraction of memory that unevictable keys may fill on average after masters are removed.
 
-Slots differ in size, so some masters fill up before the average does.
+It is below 1 because hash slots differ in size, so some masters fill up before the average does.
 """
 
 
@@ -59,11 +59,11 @@ class RedisStatus(ScalingStatus):
 
 
 class RedisStore(ScaledStore):
-    """The Redis Cluster of an operator or of the embedded stack.
+    """A Redis Cluster whose masters are scaled through an operator or as embedded servers.
 
     Raises:
         SettingsError: TIERING_REDIS_URL is not set.
-        Unsupported: no operator is configured and the server is not part of an embedded stack on this machine.
+        Unsupported: No operator is configured, and the server is not an embedded server on this machine.
     """
 
     name = "Redis"
@@ -119,7 +119,7 @@ class RedisStore(ScaledStore):
 
 
 class EmbeddedMasters(NodeScaler):
-    """The masters of the embedded stack. Scaling in removes the newest ones."""
+    """Scales the masters of the embedded Redis Cluster. Scaling in removes the newest ones."""
 
     def __init__(self, url: SecretStr) -> None:
         self._url = url
@@ -183,10 +183,11 @@ def balance_slots(url: SecretStr, drain_ports: Collection[int] = ()) -> None:
 
 
 def _return_slots(url: SecretStr, owners: Sequence[ClusterMaster | None]) -> None:
-    """Give each slot back to its former owner, after a target has run out of memory.
+    """Move each hash slot back to its former master, after a receiving master has run out of memory.
 
-    A migration cannot be reversed halfway: a master that loses a slot deletes the keys that it still has in it. So the
-    open ones are completed first, which takes more memory than their target has.
+    A slot migration cannot be reversed halfway, because a master that loses a slot deletes the keys that it still has
+    in that slot. Unfinished migrations are therefore completed first, with the masters' memory limits temporarily
+    doubled.
     """
     topology = read_topology(url, with_empty=True)
     with ExitStack() as limits:

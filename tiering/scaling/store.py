@@ -1,4 +1,4 @@
-"""The interface between the scaler and a store, and the parts that Redis and PostgreSQL share."""
+"""Define the interface through which Redis and PostgreSQL are scaled, and the code that both share."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ SAMPLES_MAX = 60
 
 @dataclass(frozen=True, slots=True)
 class ScalingStatus:
-    """A store's utilization and the scaling decision.
+    """The utilization of Redis or PostgreSQL, and the resulting scaling decision.
 
     Attributes:
-        is_automatic: the policy file enables autoscaling for the store. Otherwise `policy` is the default.
-        use: one measurement per node.
-        used: the utilization of all nodes together; None without metrics.
+        is_automatic: Whether the policy file enables autoscaling for this database. If not, `policy` is the default
+            policy.
+        use: One measurement of memory or CPU use for each node.
+        used: The utilization of all nodes together as a fraction, or None if there are no metrics.
     """
 
     policy: ScalingPolicy
@@ -39,11 +40,13 @@ class ScalingStatus:
 
 @dataclass(frozen=True, slots=True)
 class ScalingHistory:
-    """The state kept between decisions. If it is lost, sampling and the cooldown start again.
+    """The recent utilization samples and the time of the last resize, kept between scaling decisions.
+
+    If the history is lost, sampling and the cooldown start again.
 
     Attributes:
-        changed_at: when the node count last changed or, if that is unknown, when the history started.
-        samples: oldest first.
+        changed_at: When the node count last changed or, if that is unknown, when the history started.
+        samples: The utilization measurements, oldest first.
     """
 
     changed_at: datetime
@@ -70,15 +73,15 @@ class ScalingHistory:
 
 
 class NodeScaler(Protocol):
-    """Changes the node count of a running store. An interrupted change stays unsettled until `settle` completes it."""
+    """Adds nodes to or removes nodes from a running database. `settle` completes an interrupted change."""
 
     may_scale_in: bool = True
 
     def lock(self) -> AbstractContextManager[None]:
-        """Exclude concurrent changes."""
+        """Return a lock that keeps other processes from scaling this database at the same time."""
 
     def blocking_reason(self) -> str:
-        """Return why the store can be neither resized nor settled now, or an empty string."""
+        """Return why the database cannot be resized now, nor an interrupted resize completed; empty if it can."""
 
     def count(self) -> int:
         """Return the desired node count."""
@@ -90,16 +93,19 @@ class NodeScaler(Protocol):
         """Return whether every node is running and has its share of the work."""
 
     def settle(self) -> None:
-        """Complete an interrupted change."""
+        """Complete a resize that was interrupted."""
 
 
 class ScaledStore(Protocol):
-    """A store as the scaler sees it. Create one per operation: an operator's state is read only once.
+    """Redis or PostgreSQL, with what is needed to measure and scale it.
+
+    Create a new object for each operation, because the state of the operator that manages the database is read only
+    once.
 
     Attributes:
-        name, noun: the store and one of its nodes, in messages.
-        nodes_min: the lowest node count that may be set manually.
-        samples_while_blocked: whether samples are saved while `nodes` has a blocker.
+        name, noun: What messages call the database and one of its nodes, such as "PostgreSQL" and "replica".
+        nodes_min: The lowest node count that may be set manually.
+        samples_while_blocked: Whether utilization samples are saved even while the database cannot be resized.
     """
 
     name: str
@@ -110,7 +116,7 @@ class ScaledStore(Protocol):
     samples_while_blocked: bool
 
     def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
-        """Measure and decide. The returned history includes the new sample and is not saved yet."""
+        """Measure utilization and decide whether to scale. The returned history has the new sample, unsaved."""
 
     def require_capacity(self, count: int) -> None:
         """Raise StoreFull if this lower number of nodes cannot hold the data."""
@@ -162,6 +168,9 @@ def busy_reason(nodes: NodeScaler) -> str:
 
 
 def read_policy(settings: Settings, scaled: Scaled) -> tuple[ScalingPolicy, bool]:
-    """Return a store's scaling policy and True or, if the policy file has none, the default and False."""
+    """Return the scaling policy for Redis or PostgreSQL, and whether it comes from the policy file.
+
+    If the policy file has none, the default policy is returned.
+    """
     policy = parse_scaling(read_policies(settings.policies), str(settings.policies)).get(scaled)
     return policy or DEFAULTS[scaled], policy is not None

@@ -20,7 +20,10 @@ HEADROOM = 0.75
 
 
 def decide_scaling(samples: Sequence[Sample], policy: ScalingPolicy, state: ScalingState, now: datetime) -> Decision:
-    """Decide on one step. `samples` are oldest first; those from before the last resize are ignored."""
+    """Decide whether to add one node, remove one node, or change nothing.
+
+    `samples` are utilization measurements, oldest first. Those from before the last resize are ignored.
+    """
     since = state.changed_at
     usable_samples = [
         sample for sample in samples if sample.nodes == state.nodes and (since or sample.at) <= sample.at <= now
@@ -71,7 +74,7 @@ def _decide_by_load(samples: Sequence[Sample], policy: ScalingPolicy, nodes: int
 
 
 def _scale_in(samples: Sequence[Sample], policy: ScalingPolicy, nodes: int, reason: str) -> Decision:
-    """Remove a node unless the remaining ones would soon have to scale out again."""
+    """Decide to remove a node, unless the remaining nodes would be so busy that one is soon added again."""
     use_after = max(sample.use for sample in samples) * nodes / (nodes - 1)
     if use_after > HEADROOM * policy.scale_out:
         cause = f"{reason}; but {use_after:.0%} would be in use with {plural(nodes - 1, 'node')}"

@@ -1,4 +1,7 @@
-"""Plan the slot migrations after a master is added or removed. Balances by count; access/plan/sessions.py by load."""
+"""Plan which Redis Cluster hash slots move after a master is added or removed.
+
+This module balances the number of slots per master. `access/plan/sessions.py` balances them by load.
+"""
 
 from __future__ import annotations
 

@@ -32,12 +32,13 @@ _SET_WHEN_FULL = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], ARGV[
 
 @dataclass(frozen=True, slots=True)
 class MemoryUse:
-    """The memory of one master (`host:port`).
+    """The memory use of one Redis master, which is identified as `host:port`.
 
     Attributes:
         taken_bytes, bytes_max: Redis's `used_memory` and `maxmemory`.
-        used_bytes: the estimated part of `taken_bytes` whose keys were used within the last hour, or must be kept.
-        is_being_copied: a full sync to a replica or a backup is running.
+        used_bytes: The estimated part of `taken_bytes` whose keys were used within the last hour or must not be
+            evicted.
+        is_being_copied: Whether a full sync to a replica or a backup is running.
     """
 
     master: str
@@ -49,11 +50,11 @@ class MemoryUse:
 
 
 def measure_memory(url: SecretStr, topology: ClusterTopology) -> tuple[MemoryUse, ...]:
-    """Measure every master.
+    """Measure the memory use of every master in a Redis Cluster.
 
     Raises:
-        StoreUnavailable: a master does not respond.
-        PermanentError: a master has no `maxmemory`.
+        StoreUnavailable: A master does not respond.
+        PermanentError: A master has no `maxmemory` limit.
     """
     usages = []
     for master in topology.masters:
@@ -86,7 +87,7 @@ def _used_fraction(node: Any, policy: str) -> float:
 
 
 def measure_kept_fraction(url: SecretStr, topology: ClusterTopology) -> float:
-    """Return the fraction of all `maxmemory` whose keys must be kept.
+    """Return the fraction of the cluster's total `maxmemory` that sessions and unevictable keys take up.
 
     This reads the size of every key, because a sample misses a few large ones.
     """
@@ -140,7 +141,7 @@ def read_own_slots(url: SecretStr, master: ClusterMaster) -> list[int]:
 
 
 def find_stack(url: SecretStr) -> Path:
-    """Return the directory of the local embedded stack that runs a server, or raise Unsupported."""
+    """Return the data directory of the embedded servers that this Redis is one of, or raise Unsupported."""
     with (
         map_redis_errors("query", "Redis"),
         closing(connect_node(url)) as client,
