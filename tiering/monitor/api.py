@@ -74,11 +74,14 @@ ARCHIVE_POLLS = 8
 DATA_POLLS = 20
 IDLE_ARCHIVE_POLLS = 60
 DRILL_POLLS = 240
-"""Intervals, in polls, for expensive metrics that change slowly: 1, 2, 5, 15 and 60 minutes."""
+"""The number of polls between two readings of the age of the last disaster recovery test.
+
+This and the constants above are intervals for expensive metrics that change slowly: 1, 2, 5, 15 and 60 minutes.
+"""
 
 Collector = Callable[[], Sample]
 Check = tuple[str, Collector, int]
-"""What a check reads, its collector, and the number of polls between its runs."""
+"""A periodic check: a name for what it reads, its collector function, and the number of polls between runs."""
 
 
 @contextmanager
@@ -167,14 +170,14 @@ def _prefect_url() -> str:
 
 
 class Monitor(Service):
-    """Polls every POLL_SECONDS and serves the status page.
+    """The monitor service, which polls all servers every POLL_SECONDS, sends alerts and serves the status page.
 
     Args:
-        report: receives progress messages and every notification.
-        listen: host:port; by default from the settings.
-        has_alerts: False to show alerts without sending notifications.
-        also: an additional receiver of notifications.
-        seconds: exit after this time.
+        report: A function that receives progress messages and the text of every notification.
+        listen: The `host:port` on which the web pages are served. The default comes from the settings.
+        has_alerts: Whether notifications are sent. If False, alerts are only shown.
+        also: An additional function that receives each notification.
+        seconds: The monitor exits after running for this long.
     """
 
     def __init__(

@@ -56,9 +56,10 @@ def _try_backup(settings: Settings, store: StoreName, source: str, url: SecretSt
 
 
 def _find_owner_refusal(settings: Settings) -> str:
-    """Return why ownership forbids this database to write to the backup repository, or "" if it does not.
+    """Return why this database is not allowed to write to the backup repository, or "" if it is allowed.
 
-    Errors are ignored, because a separate check reports an unreachable ledger.
+    Only the database that owns the repository may write to it. Errors are ignored, because a separate check reports if
+    Tiering's metadata is unreachable.
     """
     with (
         suppress(errors.TieringError),

@@ -1,4 +1,4 @@
-"""Collect whether backups are overdue, a source has shrunk, or the WAL and oplog archives have gaps."""
+"""Collect metrics on overdue backups, databases that have lost most of their data, and WAL or oplog gaps."""
 
 from __future__ import annotations
 

@@ -26,7 +26,10 @@ _SERVICE_REMEDY = (
 
 
 def check_cold_rows(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
-    """Check that PostgreSQL can reach the lake service, and report the limitations of the dataset's history view."""
+    """Check that PostgreSQL can read a dataset's rows on S3, and report the limitations of its history view.
+
+    PostgreSQL reads those rows through `tiering lake serve`. The history view combines the rows of all tiers.
+    """
     yield _check_service(stores, dataset)
     view = history_views.view_name(dataset)
     limit = partial(DoctorRemark, view, "cold rows", DoctorVerdict.LIMIT)
@@ -48,10 +51,10 @@ def check_cold_rows(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
 
 
 def _check_jit(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
-    """Warn if JIT compilation is enabled for the roles that read the history view.
+    """Warn if JIT compilation is enabled for the roles that read a dataset's view of all tiers.
 
-    PostgreSQL decides to compile by a plan's cost, which includes the foreign tables (slices) that are pruned at run
-    time.
+    PostgreSQL decides whether to compile from a plan's cost, which includes the foreign tables that are only pruned at
+    run time. So even a small query is compiled.
     """
     if roles := list_roles_with_jit(stores.warm.url, dataset.history_schema):
         text = "JIT compilation is on for the roles that read this view, and can add seconds to even a small query"

@@ -42,10 +42,10 @@ class CoverageCollector:
         return open_catalogue(self._settings).for_reports()
 
     def __call__(self, now: datetime) -> RecoveryCoverage:
-        """Return the backups, recovery windows and latest drill results as of `now`.
+        """Return the backups, the recovery windows and the latest disaster recovery test results as of `now`.
 
         Raises:
-            TieringError: the policy file or the backup location cannot be read.
+            TieringError: The policy file or the backup location cannot be read.
         """
         settings = self._settings
         strategies, objectives = _parse_recovery_policy(read_policies(settings.policies), str(settings.policies))

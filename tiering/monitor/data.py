@@ -1,4 +1,4 @@
-"""Collect metrics about the data: freshness, quarantined units and the age of backups."""
+"""Collect metrics about the datasets: freshness, quarantined time ranges, damaged files and backup ages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, partitions
 
 AHEAD_MAX = timedelta(days=1)
-"""Rows dated more than this far in the future are ignored for freshness, since no time zone explains them."""
+"""Rows dated more than this far in the future do not count as fresh data, as no time zone explains them."""
 
 
 def collect_data(
@@ -36,10 +36,11 @@ def collect_data(
 ) -> Sample:
     """Collect metrics on data freshness, backup age, unusual expiry and the lag behind TradingAgents-CN.
 
-    They come from the ledger and the hot tier. Backup age is reported only for the stores in `backed_up`.
+    The values come from Tiering's metadata and the hot tier. Backup age is reported only for the databases and buckets
+    in `backed_up`.
 
     Raises:
-        StoreUnavailable: a database is unreachable.
+        StoreUnavailable: A database is unreachable.
     """
     values: dict[Series, float] = {}
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
@@ -93,7 +94,7 @@ def _bar_age_seconds(hot_tier: HotTier, newest: NewestRow, now: datetime) -> flo
 
 
 def collect_quarantines(stores: Stores) -> Sample:
-    """Count the quarantined units, in total and for each dataset that has any."""
+    """Count the time ranges that failed a check and are quarantined, in total and for each dataset with any."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         if not is_ledger_installed(connection):
             return Sample()
@@ -107,7 +108,7 @@ def collect_quarantines(stores: Stores) -> Sample:
 
 
 def collect_obstacles(stores: Stores) -> Sample:
-    """Count the obstacles that block moves, for each installed table that has any.
+    """Count the problems that prevent a table's rows from being moved, for each installed table with any.
 
     Obstacles that depend on the database role are ignored, because moves may use another role than the monitor.
     """
@@ -127,7 +128,7 @@ def collect_obstacles(stores: Stores) -> Sample:
 
 
 def collect_damage(stores: Stores) -> Sample:
-    """Count, for each dataset that has any, the lake objects that are damaged and those repaired in the last day."""
+    """Count, per dataset, the Parquet files on S3 that are damaged and those repaired in the last day."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         damaged = list_damaged(connection)
         repaired = list_repaired(connection, timedelta(days=1))
@@ -142,9 +143,10 @@ def collect_damage(stores: Stores) -> Sample:
 
 
 def collect_divergences(stores: Stores) -> Sample:
-    """Count the stores' divergences from the ledger, which indicate a restore or failover.
+    """Count the signs that a database or bucket is at a different point in time than Tiering's metadata.
 
-    They are detected by comparing high-water marks. Each is recorded, so it is reported until it is reconciled.
+    This happens after a restore or a failover, and is detected by comparing high-water marks. Each sign is recorded, so
+    it is reported until `tiering reconcile` has run.
     """
     return Sample({Series("divergences"): float(len(record_divergences(stores)))})
 

@@ -20,11 +20,11 @@ from tiering.stores.opening import Stores
 def collect_maps(stores: Stores) -> list[DatasetMap]:
     """Return a `DatasetMap` for every tiered dataset, showing where its data is stored.
 
-    If a dataset's hot store cannot be read, its map records the cause in `problem`.
+    If a dataset's hot tier cannot be read, its map records the cause in `problem`.
 
     Raises:
-        NotFound: nothing is installed yet.
-        TieringError: the ledger cannot be read.
+        NotFound: Tiering is not installed yet.
+        TieringError: Tiering's metadata cannot be read.
     """
     with stores.warm.transaction("read", "the ledger", read_only=True) as connection:
         if not is_ledger_installed(connection):

@@ -1,7 +1,8 @@
-"""Data Docs: the index of validation results, and a page for each result and suite, rendered on request.
+"""Serve the data quality reports (Great Expectations' "Data Docs"), which are rendered on request.
 
-Nothing is cached or written, so a page never shows what has been erased from the ledger. The pages have no scripts, and
-their links are relative, so that they also work behind a proxy that adds a prefix.
+There is an index of validation results, and a page for each result and each suite of rules. Nothing is cached or
+written, so a page never shows data that has since been erased. The pages have no scripts, and their links are relative,
+so that they also work behind a proxy that adds a prefix.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _STATIC_FILES = {
     "regular.otf": ("font/otf", "fonts/HKGrotesk/HKGrotesk-Regular.otf"),
     "bold.otf": ("font/otf", "fonts/HKGrotesk/HKGrotesk-SemiBold.otf"),
 }
-"""The files that are served from the package of Great Expectations."""
+"""The logo and fonts that are served from the Great Expectations package: their content types and paths."""
 
 _WITHOUT_SAMPLES = {
     "removed": "An erasure or a delete has removed the sample rows and observed values of this result.",
@@ -55,11 +56,11 @@ class DataDocs:
     shows_samples: bool = False
 
     def get(self, target: str) -> tuple[str, bytes]:
-        """Return the content type and content for a request's path and query, relative to the index.
+        """Return the content type and content for a request's path and query, relative to the reports' index.
 
         Raises:
-            NotFound: there is no such page or result.
-            TieringError: the ledger cannot be read.
+            NotFound: There is no such page or validation result.
+            TieringError: The database with Tiering's metadata cannot be read.
         """
         path, _, query = target.partition("?")
         root = "../" * path.count("/") or "./"

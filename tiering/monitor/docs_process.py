@@ -1,6 +1,7 @@
 """Run Great Expectations' renderers in a child process, which exits when nobody reads the pages any more.
 
-The monitor shares its interpreter with the WAL archiver, which their import would stall for seconds.
+The monitor shares its Python interpreter with the WAL archiver, and importing Great Expectations would stall the
+archiver for seconds.
 """
 
 from __future__ import annotations
@@ -27,18 +28,21 @@ Json = Mapping[str, Any]
 
 
 class RenderProcess:
-    """The child process, which starts on first use. Requests and replies are lines of JSON. Thread-safe."""
+    """Renders data quality reports in a child process, which starts on first use. Thread-safe.
+
+    Requests and replies are exchanged as lines of JSON.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[str] | None = None
 
     def render_result(self, validation: Json, results: Sequence[Json]) -> Json:
-        """Return the `statistics` and the `sections` of a result's page."""
+        """Render the `statistics` and the `sections` of the page for a data quality check's result."""
         return self._request({"validation": validation, "results": results})
 
     def render_suite(self, expectations: Sequence[Json]) -> Json:
-        """Return the `sections` of a suite's page."""
+        """Render the `sections` of the page that lists a suite of data quality rules."""
         return self._request({"expectations": expectations})
 
     def _request(self, request: Json) -> Json:

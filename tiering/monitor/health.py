@@ -34,7 +34,7 @@ class MetricReading:
 class HealthReport:
     """The result of `tiering health`: metric readings, and alerts with their remedies.
 
-    `silent` maps each store that gave no readings to the reason.
+    `silent` maps each server that gave no readings to the reason.
     """
 
     readings: list[MetricReading]
@@ -44,7 +44,7 @@ class HealthReport:
 
     @property
     def values_by_metric(self) -> dict[str, dict[str, float] | None]:
-        """The values of every metric by subject; None for a metric without data."""
+        """For each metric, its values by label, such as a server or dataset; None for a metric without data."""
         values: dict[str, dict[str, float]] = {}
         for reading in self.readings:
             values.setdefault(reading.metric, {})[reading.subject] = reading.value

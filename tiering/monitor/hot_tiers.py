@@ -37,12 +37,12 @@ class HotTier(ABC):
     surveys_moved_units: ClassVar[bool] = False
 
     def is_configured(self) -> bool:
-        """Return whether the settings name the store."""
+        """Return whether the settings have the address of the database that holds this hot tier."""
         return True
 
     @abstractmethod
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        """Return the units in the store, and the time of the newest row."""
+        """List the dataset's time ranges that have data in the hot tier, and return the newest row's time too."""
 
     def newest_row(self, *, scan_until: datetime | None = None) -> NewestRow | None:
         """Return the time of the newest row, or None. For a large table, the result may be an estimate.
@@ -104,7 +104,7 @@ class _HotFileTier(HotTier):
 
 
 def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
-    """Return the hot tier of a dataset."""
+    """Return the object that inspects a dataset's hot tier, for a table, a collection or files."""
     return select_by_kind(
         dataset,
         table=_HotTableTier(stores, dataset),

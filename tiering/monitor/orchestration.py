@@ -53,7 +53,7 @@ def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
 
 
 def check_deployed_server(server: PrefectServer, version: str, pools: Collection[str]) -> list[DoctorRemark]:
-    """Check what `tiering deploy` cannot arrange: the server's version and setup, and the workers of its pools."""
+    """Check what `tiering deploy` cannot set up itself: the Prefect server's version, settings and workers."""
     return [*check_version(version), *check_setup(server), *check_workers(server, pools)]
 
 
@@ -89,9 +89,9 @@ def check_setup(server: PrefectServer) -> Iterator[DoctorRemark]:
 def check_workers(
     server: PrefectServer, pools: Iterable[str], starting: Collection[str] = ()
 ) -> Iterator[DoctorRemark]:
-    """Report each pool that would start no run: one that is paused or has no online worker.
+    """Report whether each Prefect work pool can start runs. It cannot if it is paused or has no online worker.
 
-    In the pools of `starting`, `tiering up` has started a worker, which takes seconds to come online.
+    For the pools in `starting`, `tiering up` has just started a worker, which takes a few seconds to come online.
     """
     for name in pools:
         pool = server.find("/work_pools", name)

@@ -27,11 +27,11 @@ MESSAGES_MAX = 100
 
 @dataclass(frozen=True, slots=True)
 class PendingMessage:
-    """A notification that one channel has not accepted yet.
+    """A notification that one channel, such as an email address or a webhook, has not accepted yet.
 
     Attributes:
-        channel: the SHA-256 of its URL, which is a secret.
-        problem: why the last attempt failed; empty before the first.
+        channel: The SHA-256 hash of the channel's URL. The URL itself is a secret.
+        problem: Why the last delivery attempt failed. It is empty before the first attempt.
     """
 
     channel: str
@@ -73,7 +73,7 @@ class Outbox:
             self._save()
 
     def deliver(self, now: float) -> None:
-        """Send what is due, to all channels at once. Only one thread may call this."""
+        """Send the queued notifications that are due, to all channels in parallel. Call from one thread only."""
         if channels := [channel for channel, queue in self._queues.items() if queue and queue[0].retry_at <= now]:
             with ThreadPoolExecutor(len(channels), "deliver") as pool:
                 list(pool.map(partial(self._deliver_to, now=now), channels))

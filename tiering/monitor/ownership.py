@@ -1,6 +1,7 @@
-"""The checks of `tiering doctor` on who owns the stores, and on rows whose only copy is in the embedded stack.
+"""Check for `tiering doctor` that this database owns the buckets and other databases that it writes to.
 
-`make clean` runs this module before it deletes the stack.
+The module also finds rows whose only copy is on the embedded S3 server. `make clean` runs it before deleting the
+embedded servers' data.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _KEEP_FOLDER_HINT = (
 
 
 def check_owner(stores: Stores) -> Iterator[DoctorRemark]:
-    """Say whether the database may write to the configured stores."""
+    """Report whether this PostgreSQL database owns the configured buckets and databases, and so may write to them."""
     survey = stores.ownership.survey(stores.ownership.holders)
     if refusal := survey.refusal:
         is_expected = refusal.kind is RefusalKind.STANDBY
@@ -48,7 +49,7 @@ def check_owner(stores: Stores) -> Iterator[DoctorRemark]:
 
 
 def describe_uncompared(stores: Stores, survey: OwnerSurvey) -> str:
-    """Return why some stores cannot be compared with the ledger; "" if all can."""
+    """Return why some databases or buckets cannot be compared with Tiering's metadata, or "" if all can."""
     if survey.refusal and survey.refusal.kind is RefusalKind.STANDBY:
         return "the stores of a standby lag by different amounts"
     unread = stores.ownership.holders.keys() - {store.name for store in survey.stores}
@@ -62,7 +63,7 @@ def describe_uncompared(stores: Stores, survey: OwnerSurvey) -> str:
 def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:
     """Warn about rows from an external database whose only copy is in the embedded S3 server's directory.
 
-    There is no warning if the lake is backed up elsewhere.
+    There is no warning if the Parquet files on S3 are backed up elsewhere.
     """
     if not (forms := _external_forms(settings, stack_dir)):
         return
@@ -81,7 +82,7 @@ def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iter
 
 
 def _external_forms(settings: Settings, stack_dir: Path) -> set[Form]:
-    """Return the kinds of dataset (tables, documents) whose database is external while the lake is embedded."""
+    """Return the kinds of dataset (tables, documents) whose database is external while S3 is embedded."""
     state = StackState(stack_dir)
 
     def is_embedded(url: SecretStr, service: str) -> bool:
@@ -95,9 +96,10 @@ def _external_forms(settings: Settings, stack_dir: Path) -> set[Form]:
 
 
 def find_reasons_to_keep(stack_dir: Path) -> list[str]:
-    """List the reasons why deleting the embedded stack's directory could lose moved rows.
+    """List the reasons why deleting the embedded servers' data directory could lose rows that were moved.
 
-    If the ledger cannot be read, the mere possibility that rows came from an external server counts as a reason.
+    If Tiering's metadata cannot be read, the mere possibility that rows came from an external server counts as a
+    reason.
     """
     try:
         settings = load_settings()

@@ -16,7 +16,7 @@ from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 
 
 def check_pgbackrest(name: str, url: SecretStr, rules: StoreStrategy, *, has_programs: bool) -> Iterator[DoctorRemark]:
-    """Check that the pgBackRest stanza belongs to this server, and that both are configured as the policy expects."""
+    """Check that the pgBackRest stanza belongs to this server, and that both are set up as the policy expects."""
     assert rules.pgbackrest is not None
     source = name.partition("/")[2]
     try:

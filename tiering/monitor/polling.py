@@ -22,20 +22,21 @@ from tiering.monitor.plan.state import MonitorState
 log = logging.getLogger(__name__)
 
 LATE_SECONDS = 5.0
-"""A sample is discarded when it is older than two intervals plus this."""
+"""A server's last metrics are discarded when they are older than two polling intervals plus this."""
 
 RETRY_SECONDS = 30.0
 """The longest wait before polling a target again after a failed poll."""
 
 
 class PolledStore:
-    """A store or check that the monitor polls. Each has its own thread, so a hang does not delay the others.
+    """A server or check that the monitor polls. Each has its own thread, so a hang does not delay the others.
 
     Args:
-        name: its name in messages and labels.
-        collect: returns its current metrics.
-        every_seconds: the polling interval. A poll is skipped while the previous one is still running.
-        is_server: False for a check that reads several servers, and so fails when any of them is down.
+        name: The name used in messages and metric labels.
+        collect: A function that returns the current metrics.
+        every_seconds: The polling interval. A poll is skipped while the previous one is still running.
+        is_server: Whether this is a single server. It is False for a check that reads several servers, and so fails
+            when any of them is down.
     """
 
     def __init__(self, name: str, collect: Callable[[], Sample], every_seconds: float, is_server: bool = True) -> None:
@@ -102,17 +103,17 @@ def _is_silence_of(key: alerts.Key, names: Collection[str]) -> bool:
 
 
 class Poller:
-    """Polls all targets, and keeps the current state and the history.
+    """Polls all servers, evaluates the alerts, and keeps the current state and the metric history.
 
     Args:
-        targets: the stores.
-        on_notification: receives each notification that is due.
-        silences: returns the end of each alert's silence, in Unix time.
-        has_channels: whether notifications go anywhere besides the log.
-        answer_seconds: how long a poll waits for the stores; a later response counts in the next poll.
-        file: where the state is saved across restarts.
-        killed_at: when the previous monitor was last running, if it was not stopped cleanly.
-        rules: the alerts, with the policy's thresholds.
+        targets: The servers and checks to poll.
+        on_notification: A function that receives each notification that is due.
+        silences: A function that returns, for each silenced alert, the Unix time at which its silence ends.
+        has_channels: Whether notifications go anywhere besides the log.
+        answer_seconds: How long a poll waits for the servers. A later response counts in the next poll.
+        file: The file in which the state is saved across restarts.
+        killed_at: When the previous monitor was last running, if it was not stopped cleanly.
+        rules: The alert rules, with the policy's thresholds.
     """
 
     def __init__(
@@ -238,7 +239,7 @@ class Poller:
         return unknown
 
     def _latencies(self, now: float) -> dict[Series, float]:
-        """Compute the p95 of the latency probes, of which each poll makes one."""
+        """Compute each storage's p95 latency, from the one test request or write that each poll makes."""
         quantiles = {
             series: quantile_of(self._probes.values_since(series, now - PROBE_SECONDS), 0.95) for series in self._probes
         }

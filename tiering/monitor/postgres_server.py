@@ -41,7 +41,7 @@ from tiering.stores.postgres.connection import Postgres, fetch_value
 
 
 def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iterator[DoctorRemark]:
-    """Check the server of the source `postgresql/<source>`. Read-only."""
+    """Check the PostgreSQL server of the source `name`, such as `postgresql/main`. This changes nothing."""
     facts = postgres_facts(url, name, SLOT)
     for database_url in database_urls(settings, name.partition("/")[2])[1:]:  # the warm database, on the same server
         facts = replace(facts, may_create=facts.may_create and postgres_facts(database_url, name).may_create)

@@ -40,7 +40,7 @@ NAMED_MAX = 3
 
 
 def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
-    """Check the live view, row-level security, migrations and added columns of a dataset, if it is installed."""
+    """Check an installed dataset's `live.<dataset>` view, row-level security, migrations and added columns."""
     name = dataset.name
     view = f"live.{dataset.name}"
     with stores.hot.transaction("inspect", name, read_only=True) as connection:

@@ -20,7 +20,10 @@ VERSION = 1
 
 
 def save_state(file: Path, history: PollHistory, states: AlertStates, sent: SentNotifications) -> None:
-    """Replace the file atomically. Write errors are ignored: they only cost the next start its history."""
+    """Save the metric history and the alert states by replacing `file` atomically.
+
+    Write errors are ignored, because the only consequence is that the next start has no history.
+    """
     saved = {
         "version": VERSION,
         "standings": [

@@ -1,4 +1,7 @@
-"""The checks of `tiering doctor` for drills and archives. They read no rows of PostgreSQL, MongoDB or the lake."""
+"""Check for `tiering doctor` the queries of disaster recovery tests, and the WAL, oplog and AOF archives.
+
+The checks read no rows from PostgreSQL, MongoDB or the Parquet files.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ TIMEOUT = timedelta(seconds=10)
 
 
 def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> Iterator[DoctorRemark]:
-    """Dry-run each recovery drill query (probe) on the primary servers, to find errors before the next drill.
+    """Dry-run the queries (probes) of the disaster recovery tests on the primary servers, to find errors early.
 
     Before `tiering install`, missing tables are expected, so a rejected query is reported as LIMIT instead of PROBLEM.
     """
@@ -70,7 +73,10 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
 
 
 def _reads_uninstalled_view(stores: Stores, probe: Probe) -> bool:
-    """Return whether a probe reads the view of a dataset that is not installed, as after `tiering adopt` alone."""
+    """Return whether a recovery test query reads the view of a dataset that is not installed yet.
+
+    This is the case after `tiering adopt` without `tiering install`.
+    """
     names = re.findall(r"\blive\.(\w+)", probe.query.text) if probe.query else []
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         return any(stores.policies.dataset(name) and not has_been_installed(connection, name) for name in names)

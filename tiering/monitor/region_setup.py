@@ -25,7 +25,7 @@ _GUIDE = "See docs/optional/regions.md#set-up-your-own-servers."
 
 
 def check_region_setup(settings: Settings) -> Iterator[DoctorRemark]:
-    """Check the keys, the grants, the replicas and the services, if another region has a database."""
+    """Check a multi-region setup, if another region has a database: backup keys, privileges, replicas, services."""
     regions = read_regions(settings)
     if regions is None:
         return

@@ -20,7 +20,10 @@ from tiering.stores.postgres.standby import has_patroni
 
 
 def check_replication(settings: Settings) -> Iterator[DoctorRemark]:
-    """Check Patroni's slots and the other regions, if configured. This writes a small test object to the witness."""
+    """Check that Patroni keeps Tiering's replication slot, and check the other regions' buckets, if configured.
+
+    This writes a small test object to the witness bucket, which records the primary region.
+    """
     if StoreName.POSTGRESQL in read_strategy(settings).streamed:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
             yield from _check_patroni(f"postgresql/{source}", url, open_patroni(settings, source))

@@ -1,4 +1,7 @@
-"""Collect the sizes of the backups and the lake, for the cost in the overview, `tiering plan` and `tiering doctor`."""
+"""Collect the sizes of the backups and Parquet files, and estimate their running cost.
+
+The estimate is shown on the overview page, and by `tiering plan` and `tiering doctor`.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +94,7 @@ def _build_estimator(settings: Settings, stores: Stores, text: str, sizes: _Ledg
 
 
 def _read_sizes(stores: Stores) -> _LedgerSizes:
-    """Read backup and lake sizes from the ledger, because the backups' chunks are too many to list."""
+    """Read the sizes of backups and Parquet files from Tiering's metadata, as listing S3 would take too long."""
     with (
         suppress(errors.NotFound, errors.AccessDenied),  # nothing is installed, or this is a reader's role
         stores.warm.transaction("measure", "the backups", read_only=True) as connection,
@@ -102,7 +105,7 @@ def _read_sizes(stores: Stores) -> _LedgerSizes:
 
 
 def _measure_archives(stores: Stores) -> dict[str, int]:
-    """Return store → the size of its archived WAL or oplog."""
+    """Return the size of the archived WAL or oplog for each kind of database."""
     sizes: dict[str, int] = {}
     try:
         if vault := stores.open_backups(_TIMEOUT_SECONDS):

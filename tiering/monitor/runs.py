@@ -96,7 +96,7 @@ class RunCollector:
         return {Series("late_runs"): float(count), Series("run_delay"): delay}
 
     def _newest_runs(self, state_type: str, since: datetime) -> Iterator[Entry]:
-        """Yield each deployment's newest run of a state type. The requests do not grow with the number of runs."""
+        """Yield each deployment's newest run of a state type, in few requests however many runs there are."""
         remaining = set(self._deployments)
         mistyped_ids: list[str] = []
         while remaining and (runs := self._ended_runs(remaining, state_type, since.isoformat(), mistyped_ids)):
@@ -131,7 +131,7 @@ class RunCollector:
         return True
 
     def _has_notified(self, run: Entry) -> bool:
-        """Return whether a run has delivered its own notification, as a drill does, in its last attempt."""
+        """Return whether a flow run sent its own notification in its last attempt, as a recovery test does."""
         tasks = {"name": {"like_": NOTIFY_TASK}, "state": {"type": {"any_": ["COMPLETED"]}}}
         filters = {"flow_runs": {"id": {"any_": [run["id"]]}}, "task_runs": tasks}
         return any(

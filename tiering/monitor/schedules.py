@@ -1,4 +1,4 @@
-"""Find paused schedules and stalled moves, by comparing Prefect's schedules and runs with the ledger.
+"""Find paused schedules and stalled moves, by comparing Prefect's schedules and runs with Tiering's metadata.
 
 `tiering doctor`, the overview page and `tiering backups` use these read-only checks.
 """
@@ -44,7 +44,9 @@ class ScheduleFindings:
 
 
 def inspect_schedules(stores: Stores, policy_file: Path, now: datetime) -> ScheduleFindings:
-    """Find the paused schedules and the stalled units; nothing if no Prefect server is configured.
+    """Find the paused schedules, and the time ranges that are due to move but are not moving.
+
+    The result is empty if no Prefect server is configured.
 
     Raises:
         TieringError: Prefect does not respond, or refuses the login.
@@ -80,7 +82,7 @@ def check_schedules(stores: Stores, policy_file: Path) -> Iterator[DoctorRemark]
 
 
 def read_pause_causes() -> dict[str, str]:
-    """Return deployment → what pauses it; nothing if Prefect is not configured or cannot be read."""
+    """Return why each paused deployment is paused; empty if Prefect is not configured or cannot be read."""
     causes: dict[str, str] = {}
     with suppress(errors.TieringError):
         if server := load_prefect_server():
@@ -125,7 +127,7 @@ def _find_queue_pause(server: PrefectServer, pool: str, queue: str | None) -> tu
 def _read_move_runs(
     server: PrefectServer, deployments: Mapping[str, Entry], since: datetime
 ) -> dict[Transition, list[Entry]]:
-    """Read the newest ended runs of each deployment that moves units."""
+    """Read the newest finished flow runs of each deployment that moves data between tiers."""
     runs: dict[Transition, list[Entry]] = {}
     for name, deployment in deployments.items():
         if transition := _TRANSITIONS_BY_FLOW.get(name.partition("/")[0]):

@@ -29,7 +29,7 @@ class AlertDescription:
 
 
 def describe_alerts() -> list[AlertDescription]:
-    """Describe every alert."""
+    """List every alert rule with its condition, and until when it is silenced."""
     with closing(Postgres(load_settings().warm_pg_url, "silences")) as ledger:
         silences = list_silences(ledger)
     descriptions = []

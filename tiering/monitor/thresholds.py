@@ -10,6 +10,9 @@ from tiering.settings import configured_policies, read_policies
 
 
 def load_alert_rules(file: Path | None = None) -> tuple[AlertRule, ...]:
-    """Return the rules under a policy file, by default the configured one. Raises PolicyError."""
+    """Return the alert rules with the thresholds of a policy file, by default the configured one.
+
+    Raises PolicyError if the file is invalid.
+    """
     file = file or configured_policies()
     return with_thresholds(parse_thresholds(read_policies(file), str(file)))

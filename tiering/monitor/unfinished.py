@@ -12,7 +12,7 @@ from tiering.stores.opening import Stores
 
 
 def collect_unfinished_work(stores: Stores) -> Sample:
-    """Count the stopped operations of each dataset that has any."""
+    """Count the operations that stopped halfway, for each dataset that has any."""
     values: dict[Series, float] = {}
     details: dict[Series, str] = {}
     for work in list_stopped_work(stores, stores.policies.datasets):
@@ -23,7 +23,7 @@ def collect_unfinished_work(stores: Stores) -> Sample:
 
 
 def check_unfinished_work(stores: Stores) -> Iterator[DoctorRemark]:
-    """Report each stopped operation as a problem."""
+    """Report each operation that stopped halfway as a problem in `tiering doctor`."""
     for work in list_stopped_work(stores, stores.policies.datasets):
         if work.kind is not WorkKind.CONVERSION:  # readers.py reports that among the table's migrations
             yield DoctorRemark(work.dataset, "unfinished work", DoctorVerdict.PROBLEM, work.cause, work.remedy)

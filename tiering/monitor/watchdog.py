@@ -1,15 +1,15 @@
-"""The watchdog of a flow run: it stops a run whose steps make no progress, however long healthy work takes.
+"""Stop a flow run whose steps make no progress, without limiting how long healthy work may take.
 
-Time counts only while a step is running, so a run may wait for approval or a retry. Progress is:
+Time counts only while a step is running, so a run may wait for approval or for a retry. Each of these is progress:
 
-- a step that ends, or a call to a store that succeeds;
-- work of the run's threads or child processes, well above what their timers use;
-- a PostgreSQL backend of the run that is working, or whose COPY or base backup advances;
-- a MongoDB command of the run that the server is working on.
+- A step ends, or a call to a database or bucket succeeds.
+- The run's threads or child processes use much more CPU or disk than they do when idle.
+- One of the run's PostgreSQL backends is working, or its COPY or base backup advances.
+- MongoDB is working on one of the run's commands.
 
-The run is stopped by ending its PostgreSQL sessions and MongoDB commands; the other drivers have read timeouts. Its
-steps then fail as after a lost connection, release what they hold, and raise NoProgress. A request that only seems to
-be working is ended by `stores/stalls.py`. Decision 50 has the reasons.
+The run is stopped by terminating its PostgreSQL sessions and MongoDB commands; the other drivers have read timeouts.
+Its steps then fail as after a lost connection, release what they hold, and raise NoProgress. A request that only seems
+to be working is terminated by `stores/stalls.py`. Decision 50 has the reasons.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tiering.stores import activity, stalls
 from tiering.stores.postgres import sessions
 
 GRACE_SECONDS_MAX = 120.0
-"""How long the steps of a stopped run have to end."""
+"""The longest wait for the steps of a flow run to end after the watchdog has stopped the run."""
 
 # Work counts as progress when it adds up to these rates over the limit. An idle scratch server stays below them.
 OWN_CPU_SHARE = 0.01
@@ -44,9 +44,10 @@ class ProgressWatchdog:
     """Stops a flow run if its steps in this process make no progress for `limit_seconds`.
 
     Args:
-        flow: the flow's name, for the error.
-        limit_seconds: the time without progress after which the run is stopped.
-        give_up: called once, with the error and the steps by key, if steps are still running after the grace period.
+        flow: The flow's name, which appears in the error.
+        limit_seconds: The time without progress after which the run is stopped.
+        give_up: A function that is called once if steps are still running after the grace period. It receives the
+            error, and the names of those steps by key.
     """
 
     def __init__(
@@ -72,10 +73,10 @@ class ProgressWatchdog:
 
     @contextmanager
     def step(self, key: str, name: str) -> Iterator[None]:
-        """Watch a step, which has a unique `key` and a `name` for the error.
+        """Watch for progress while the block runs. `key` must be unique, and `name` appears in the error.
 
         Raises:
-            NoProgress: the run was stopped, before or during the step.
+            NoProgress: The run was stopped for lack of progress, before or during this step.
         """
         with self._lock:
             if self._cause:
@@ -141,7 +142,7 @@ class ProgressWatchdog:
             self._give_up(self._error(), steps)
 
     def _has_progressed(self) -> bool:
-        """Return whether there was progress since the last poll, and if so start counting again."""
+        """Return whether the run made progress since the last poll, and if so reset its idle time."""
         calls = self._calls
         self._calls = self._activity.calls
         before = self._children

@@ -1,4 +1,4 @@
-"""The HTTP server of the web pages, Data Docs and the Prometheus metrics."""
+"""The monitor's HTTP server for its web pages, the data quality reports and the Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ class MonitorServer(ThreadingHTTPServer):
     """The monitor's HTTP server.
 
     Args:
-        listen: host:port.
-        poller: the source of the state.
-        login: user:password for basic authentication; None for no authentication.
-        docs: the pages of Data Docs, if any. They show samples only if there is a login.
-        site: the other pages; by default with the alerts and metrics alone.
+        listen: The `host:port` to listen on.
+        poller: The source of the current metrics and alert states.
+        login: `user:password` for basic authentication, or None for no authentication.
+        docs: The data quality reports, if they are served. They show sample rows only if there is a login.
+        site: The other web pages. By default, they show only the alerts and the metrics.
 
     Raises:
-        SettingsError: the address is invalid or in use.
+        SettingsError: The address is invalid or in use.
     """
 
     daemon_threads = True
@@ -124,7 +124,11 @@ class _RequestHandler(BaseHTTPRequestHandler):
         self._answer(status, kind, content, {"Content-Security-Policy": policy})
 
     def _is_host_allowed(self) -> bool:
-        """On loopback, reject other host names: they would allow DNS rebinding attacks."""
+        """Return whether the request's Host header is acceptable.
+
+        A server on a loopback address accepts only loopback names, because other names would allow DNS rebinding
+        attacks.
+        """
         name = self.headers.get("Host", "").rpartition(":")[0] or self.headers.get("Host", "")
         return not is_loopback(self._host.strip("[]")) or is_loopback(name.strip("[]"))
 

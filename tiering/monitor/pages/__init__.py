@@ -2,13 +2,13 @@
 
 `site.py` has the routes, `sources.py` the data behind them, and `templates/` the HTML and the style sheet.
 
-The pages show text that strangers wrote, so they have no scripts: Jinja2 escapes the text, and pygal (LGPL, unmodified)
-draws SVG. Data is collected on request and reused for 20 times as long as that took, so pages that nobody opens cost
-nothing. Their findings therefore send no notification; only alerts do.
+The pages show untrusted text, which is why they have no scripts. Jinja2 escapes the text, and pygal (LGPL, unmodified)
+draws the charts as SVG. Data is collected only on request, and a page reloads after 20 times as long as that took, so
+pages that nobody opens cost nothing. The problems that the pages find therefore send no notification; only alerts do.
 
 Rejected alternatives:
-
-- A JavaScript chart library: it needs vendored code or another host, and a policy that allows scripts.
-- Matplotlib: a much larger dependency for a process that always runs.
-- The full survey for the overview: it builds several Python objects per unit. Only a dataset's own page uses it.
+- A JavaScript chart library. It needs vendored code or another host, and a security policy that allows scripts.
+- Matplotlib. It is a much larger dependency for a process that always runs.
+- Listing every time range in full detail for the overview. That builds several Python objects per time range, so only a
+  dataset's own page does it.
 """

@@ -16,7 +16,7 @@ from tiering.monitor.plan.metrics import MetricDefinition, format_metric
 
 Points = Sequence[tuple[float, float | None]]
 DURATIONS = (172_800, 7200, 120)
-"""The durations from which `format_seconds` writes days, hours and minutes."""
+"""The durations in seconds from which `format_seconds` switches to days, hours and minutes."""
 
 
 def cost_chart(months: Sequence[MonthlyCost]) -> Markup:

@@ -52,13 +52,14 @@ UNIT_FILTERS: Mapping[str, Callable[[UnitRow], object]] = {
 
 @dataclass(frozen=True, slots=True)
 class MonitorSite:
-    """Renders the pages.
+    """Renders the monitor's web pages: the overview, each dataset's page, and the metrics pages.
 
     Attributes:
-        sources: None shows only the alerts and the metrics.
-        prefect_url: the address of the Prefect UI, if it is known.
-        wait_seconds: how long a request waits for fresh data. Then it shows what it has, and reloads soon.
-        delivery_problems: says why channels do not accept notifications.
+        sources: The source of the data on datasets, backups and schedules. If None, only alerts and metrics are shown.
+        prefect_url: The address of the Prefect UI, if it is known.
+        wait_seconds: How long a request waits for fresh data. After that, the page shows what is available, and reloads
+            soon.
+        delivery_problems: A function that lists the reasons why notifications are not being delivered.
     """
 
     poller: Poller

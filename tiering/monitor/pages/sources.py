@@ -32,7 +32,7 @@ from tiering.stores.opening import Stores
 T = TypeVar("T")
 
 KEEP_SECONDS = 30.0
-"""For how long a result is reused. An older one is never shown."""
+"""How long the data collected for a web page is reused. Older data is never shown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class CachedCollection(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class PricedDataMap:
-    """The inputs of the pages' storage and cost figures: each dataset's map and disk use, and the policy's prices."""
+    """The data behind the pages' storage and cost figures: each dataset's tiers and disk use, and the prices."""
 
     maps: list[DatasetMap]
     prices: Prices

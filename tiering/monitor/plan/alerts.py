@@ -1,7 +1,7 @@
-"""The alert rules and their evaluation. `infra/prometheus/alerts.yaml` is generated from the same table.
+"""Define the alert rules and evaluate them. `infra/prometheus/alerts.yaml` is generated from the same rules.
 
-An alert fires when its condition has held at every poll for its duration. If a store stops responding, its last values
-apply for GAP_SECONDS; after that, StoreSilent fires instead.
+An alert fires when its condition has held at every poll for the rule's duration. If a server stops responding, its last
+values apply for GAP_SECONDS. After that, the alert StoreSilent fires instead.
 """
 
 from __future__ import annotations
@@ -31,18 +31,19 @@ class AlertSeverity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AlertRule:
-    """An alert rule.
+    """The definition of an alert: a threshold on a metric, and the texts of its notification.
 
     Attributes:
-        name: also the title of its section in docs/runbooks/alerts.md.
-        metric: the rule is evaluated for each series of this metric.
-        limit: the threshold, which itself is still acceptable.
-        for_seconds: how long the condition must hold before the alert fires.
-        text: the summary.
-        remedy: the first thing to do, as a template for `remedy_for`.
-        is_below: it fires below the threshold instead of above.
-        traffic: an unlabelled metric and its minimum value, because a ratio is meaningless with little traffic.
-        repeat_seconds: the interval between notifications while it keeps firing.
+        name: The alert's name, which is also the title of its section in docs/runbooks/alerts.md.
+        metric: The metric that is checked. The rule is evaluated separately for each of its series.
+        limit: The threshold. A value equal to it is still acceptable.
+        for_seconds: How long the condition must hold before the alert fires.
+        text: A one-sentence summary of the problem.
+        remedy: The first thing that the operator should do, as a template for `remedy_for`.
+        is_below: Whether the alert fires below the threshold instead of above it.
+        traffic: Another metric, without labels, and the minimum value that it must have for the alert to fire. This is
+            for ratios, which are meaningless with little traffic.
+        repeat_seconds: The interval between notifications while the alert keeps firing.
     """
 
     name: str
@@ -206,7 +207,7 @@ ALERTS = (
           "A full cache is normal: act only if the hit ratio also falls.", repeat_seconds=WEEK),
 )  # fmt: skip
 BY_NAME = {alert.name: alert for alert in ALERTS}
-"""The rules with their default thresholds and severities, which the policy may change."""
+"""The alert rules by name, with their default thresholds and severities, which the policy may change."""
 
 
 def with_thresholds(thresholds: Mapping[str, AlertThreshold]) -> tuple[AlertRule, ...]:
@@ -220,12 +221,12 @@ def with_thresholds(thresholds: Mapping[str, AlertThreshold]) -> tuple[AlertRule
 
 @dataclass(frozen=True, slots=True)
 class AlertState:
-    """The state of an alert whose condition holds.
+    """The state of an alert whose condition currently holds.
 
     Attributes:
-        since: the time of the first poll at which it held.
-        seen_at: the time of the last poll that had the metric.
-        is_firing: it has held for the alert's duration; otherwise the alert is pending.
+        since: The Unix time of the first poll at which the condition held.
+        seen_at: The Unix time of the last poll that had a value for the alert's metric.
+        is_firing: Whether the condition has held for the rule's whole duration. Until then, the alert is pending.
     """
 
     since: float
@@ -235,7 +236,7 @@ class AlertState:
 
 
 Key = tuple[str, str]
-"""An alert's name and the label of a series."""
+"""Identifies one instance of an alert: the rule's name, and the label of the series that triggered it."""
 
 AlertStates = Mapping[Key, AlertState]
 """The pending and firing alerts."""
@@ -264,9 +265,10 @@ def evaluate_rules(
     is_complete: bool = False,
     rules: Sequence[AlertRule] = ALERTS,
 ) -> AlertStates:
-    """Evaluate all rules against the values of a poll at `now` (in seconds), and return the new states.
+    """Evaluate all alert rules against the values of a poll at the Unix time `now`; return the new states.
 
-    With `is_complete`, every store has responded, so a missing series has ended instead of being unknown.
+    `is_complete` means that every server has responded, so a series that is missing has ended, rather than being
+    unknown.
     """
     states = {}
     for alert in rules:

@@ -30,8 +30,8 @@ class AttentionItem:
     """A problem that needs an operator's attention, as shown on the overview page.
 
     Attributes:
-        link: the page with the details, relative to the overview.
-        alert: the name of the alert that is about the same thing.
+        link: The address of the page with the details, relative to the overview page.
+        alert: The name of the alert that reports the same problem, if there is one.
     """
 
     severity: AlertSeverity
@@ -82,7 +82,7 @@ def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
 
 
 def data_issues(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
-    """Report unfinished work, conflicts, quarantined units, and datasets that could not be read."""
+    """Report interrupted operations, conflicting documents, quarantined data and unreadable datasets."""
     for problem in dict.fromkeys(data_map.problem for data_map in maps if data_map.problem):
         names = [data_map.dataset.name for data_map in maps if data_map.problem == problem]
         subject = plural(len(names), "dataset") if names[1:] else names[0]

@@ -18,7 +18,7 @@ Shanghai announces the next year's holidays only in December, so an earlier warn
 
 
 def check_calendars(policies: Policies, now: datetime) -> Iterator[DoctorRemark]:
-    """Report each calendar that has ended or is about to, if the policy has bars."""
+    """Warn about each exchange calendar that has ended or ends soon, if the policy has price bar datasets."""
     if not (policies.dataset(trading_names.BARS) or policies.dataset(trading_names.PLATFORM_BARS)):
         return
     for market in EXCHANGES:

@@ -13,7 +13,10 @@ from tiering.monitor.plan.alerts import AlertState, AlertStates, Key
 CAUSES = ("StoreSilent", "ServerRestarted", "UncleanShutdown")
 
 OUTAGE_SECONDS = 60.0
-"""How long a server may be silent before StoreSilent fires, which must be no later than the alerts it replaces."""
+"""How long a server may fail to respond before the alert StoreSilent fires.
+
+It must fire no later than the other alerts that the outage causes, because it is sent in their place.
+"""
 
 RECOVERY_SECONDS = 600.0
 """How long archivers and workers may take to catch up after an outage. Later alerts are treated as unrelated."""
@@ -44,7 +47,7 @@ _DEPENDENCIES = {
     "FollowLags": _DATABASES,
     "CacheHitRatioLow": ("redis",),
 }
-"""Alert → the kinds of server whose outage makes it fire."""
+"""For each alert, the kinds of server whose outage can make it fire."""
 
 
 def outage_alerts(silent_servers: Mapping[str, float], now: float) -> AlertStates:

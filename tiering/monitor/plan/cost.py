@@ -1,12 +1,14 @@
 """Estimate the monthly cost of storage: now, if everything were hot, and in each of the next twelve months.
 
 The assumptions are:
-- If everything were hot, each row would have the size of the dataset's uncompressed rows, and files be in STANDARD.
-- Rows keep arriving at the rate of the last 90 days. A dataset whose newest unit ended more than 14 days ago neither
-  grows nor ages.
-- Units move at the policy's ages, without placement's shifts. Held units do not expire; quarantined and untiered ones
-  stay.
-- A moved unit shrinks like those that are already there, or else by the default ratios of `tiering plan`.
+- If everything were hot, each row would have the size of the dataset's uncompressed rows, and files would be in the
+  STANDARD storage class.
+- Rows keep arriving at the rate of the last 90 days. A dataset whose newest time range ended more than 14 days ago
+  neither grows nor ages.
+- Time ranges move at the ages that the policy sets, without adjustments for how often they are read. Ranges under a
+  legal hold do not expire. Quarantined ranges, and those that `tiering untier` keeps hot, do not move.
+- A time range that moves to a tier shrinks like those that are already there, or else by the default ratios of `tiering
+  plan`.
 """
 
 from __future__ import annotations
@@ -27,12 +29,15 @@ MONTHS = 12
 DAY = 86_400
 RATE_DAYS = 90
 STALLED_DAYS = 14
-"""New rows are assumed to arrive as in the last RATE_DAYS, unless the newest unit ended over STALLED_DAYS ago."""
+"""If a dataset's newest time range ended more than this many days ago, no new rows are forecast.
+
+Otherwise, rows are assumed to keep arriving at the rate of the last RATE_DAYS.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class MonthlyCost:
-    """The cost per month of what is stored at one time."""
+    """The monthly cost of the data stored at the time `at`: by tier, and if it were all in the hot tier."""
 
     at: datetime
     tiers: Mapping[Tier, float]
@@ -50,7 +55,7 @@ class MonthlyCost:
 
 
 def forecast_costs(maps: Iterable[DatasetMap], prices: Prices, now: datetime) -> list[MonthlyCost]:
-    """Return the cost at `now`, followed by that of each of the next months."""
+    """Return the monthly storage cost at `now`, followed by a forecast for each of the next twelve months."""
     times = [add_span(now, Span(months=number)) for number in range(MONTHS + 1)]
     costs = np.zeros((len(times), len(TIERS) + 1))
     for data_map in maps:
@@ -133,7 +138,10 @@ def _stage_ages(dataset: Dataset) -> list[tuple[LifecycleStage, Span]]:
 
 
 def _row_bytes(data_map: DatasetMap) -> NDArray[np.float64]:
-    """Measure the size of a row in each stage. A stage without units gets the ratio that `tiering plan` assumes."""
+    """Return the average size of a row in each `LifecycleStage`.
+
+    For a stage that has no data yet, the size is estimated with the ratio that `tiering plan` assumes.
+    """
 
     def mean_size(first: LifecycleStage, last: LifecycleStage, rows: int = 0, size_bytes: int = 0) -> float:
         total = data_map.total(
@@ -155,7 +163,7 @@ def _row_bytes(data_map: DatasetMap) -> NDArray[np.float64]:
 
 
 def _predict_arrivals(data_map: DatasetMap, now: datetime, until: datetime) -> Units:
-    """Predict each day's new rows. `begin` is the day, and `end` the end of the unit that they will belong to."""
+    """Predict each day's new rows. In the result, `begin` is the day, and `end` the end of its time range."""
     units = data_map.units
     start = unix_time(now)
     is_recent = (units["end"] > start - RATE_DAYS * DAY) & (units["begin"] < start)

@@ -1,4 +1,4 @@
-"""Recovery coverage: the times that each store can be restored to, and the result of each tier's last drill."""
+"""Describe the times to which each database can be restored, and the last disaster recovery test results."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tiering.monitor.plan.data_map import StripPiece
 from tiering.policy.backups import longest_backup_gap
 
 TICKS = 100
-"""The number of positions on a timeline. Backups that fall on the same position share one mark."""
+"""The number of positions on a backup timeline. Backups that fall on the same position share one mark."""
 
 
 def backup_age_max(strategy: StoreStrategy) -> timedelta | None:
@@ -26,9 +26,9 @@ class StoreCoverage:
     """The backups and the point-in-time recovery window of one backed-up source, such as `postgresql/main`.
 
     Attributes:
-        entries: oldest first.
-        window: None without a WAL or oplog archive.
-        problem: why its window could not be determined.
+        entries: The source's backups, oldest first.
+        window: The period to which the source can be restored. It is None without a WAL or oplog archive.
+        problem: The reason why the window could not be determined, if any.
     """
 
     strategy: StoreStrategy
@@ -39,7 +39,7 @@ class StoreCoverage:
 
     @property
     def name(self) -> str:
-        """The store, with its source if it has several."""
+        """The name to show, such as `postgresql/warm`. The default source `main` is left out."""
         return f"{self.strategy.store}/{self.source}".removesuffix("/main")
 
     @property
@@ -51,7 +51,7 @@ class StoreCoverage:
 
     @property
     def latest(self) -> datetime | None:
-        """The latest time that it can be restored to."""
+        """The latest point in time to which this source can be restored."""
         return self.window.ends if self.window else self.newest
 
     @property
@@ -87,32 +87,32 @@ class StoreCoverage:
 
 @dataclass(frozen=True, slots=True)
 class TierDrill:
-    """A recovery tier and the evidence of its last drill, if it had one."""
+    """A recovery tier of the policy, with the report of its last disaster recovery test, if it had one."""
 
     objective: Objective
     report: Mapping[str, Any] | None
 
     @property
     def began_at(self) -> datetime | None:
-        """When the drill began."""
+        """When the last disaster recovery test began, or None if there was none."""
         return datetime.fromisoformat(self.report["began_at"]) if self.report else None
 
     def has_restored(self, store: StoreCoverage) -> bool:
-        """Return whether the drill restored a source and found no defect in it."""
+        """Return whether the last disaster recovery test restored this source and found no problem in it."""
         report = self.report or {}
         subject = f"{store.strategy.store}/{store.source}"
         is_restored = any(phase["subject"] == subject for phase in report.get("phases", ()))
         return is_restored and all(defect["subject"] != subject for defect in report.get("defects", ()))
 
     def worst(self, measure: str) -> float | None:
-        """Return the worst "rto" or "rpo" that the drill measured, in seconds, or None if a measurement is missing."""
+        """Return the worst "rto" or "rpo" of the last recovery test in seconds; None if a value is missing."""
         values = [component[measure] for component in self.report["measured"]] if self.report else []
         return None if None in values else max(values, default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveryCoverage:
-    """A snapshot of the backups and drill results of all stores, taken at `at`.
+    """A snapshot of all backups and of the latest disaster recovery test results, taken at `at`.
 
     `shares_disk` is true if the backups are on the same disk as the data.
     """
@@ -130,7 +130,7 @@ class RecoveryCoverage:
         return self.at - min(longest, max(self.at - oldest, timedelta(minutes=10))) * 8 / 7
 
     def is_tested(self, store: StoreCoverage) -> bool:
-        """Return whether a test restore or a drill has restored a source."""
+        """Return whether a test restore or a disaster recovery test has restored this source successfully."""
         return store.is_proven or any(drill.has_restored(store) for drill in self.drills)
 
     def rpo_of(self, store: StoreCoverage) -> timedelta | None:

@@ -22,14 +22,17 @@ from tiering.model.holds import Hold
 from tiering.model.unfinished import UnfinishedWork
 
 UNIT = np.dtype([(name, "i8") for name in ("begin", "end", "rows", "bytes", "stage")])
-"""A unit, with its bounds in Unix time."""
+"""The NumPy record type for one time range of a dataset. `begin` and `end` are in Unix time."""
 
 Units = NDArray[Any]
 Mask = NDArray[np.bool_]
 
 TIERS = (Tier.HOT, Tier.WARM, Tier.COLD)
 GAPS_MAX = 20
-"""The maximum number of gaps to draw. Only the longest are drawn, so that weekends do not hide a missing week."""
+"""The maximum number of gaps in the data that a dataset's timeline shows.
+
+Only the longest gaps are drawn, so that weekends do not hide a missing week.
+"""
 
 SYMBOLS = {"hot": "█", "warm": "▒", "cold": "░", "expired": "·", "gap": "_", "hold": "H", "quarantined": "Q"}
 _KINDS = tuple(Tier)
@@ -43,7 +46,7 @@ class LifecycleStage(IntEnum):
 
     @classmethod
     def of(cls, dataset: Dataset, tier: Tier, storage_class: str, is_compressed: bool) -> LifecycleStage:
-        """Return the stage of a unit."""
+        """Return the stage of a time range, given its tier, its S3 storage class and whether it is compressed."""
         if tier is Tier.COLD or (dataset.form is Form.FILES and tier is not Tier.EXPIRED):
             return cls[storage_class]
         return cls.COMPRESSED if tier is Tier.WARM and is_compressed else cls[tier.name]
@@ -80,19 +83,19 @@ class StripPiece:
 
 @dataclass(frozen=True, eq=False)
 class DatasetMap:
-    """Shows which tier holds each time range (unit) of one dataset, with its holds and problems.
+    """Shows which tier holds each time range (unit) of one dataset, with its legal holds and problems.
 
     Attributes:
-        units: in time order.
-        newest: the time of its newest hot row.
-        holds: the legal holds that protect it.
-        quarantined: the start of each quarantined unit.
-        when_hot: the size that some recently moved units had in the hot tier.
-        kept: the ranges that `tiering untier` keeps hot.
-        problem: why its hot tier could not be read. `units` then has only what the ledger knows.
-        conflict_count: its hot documents that must not replace their moved version, at the last check.
-        moved_at: when its policy last moved any of its rows.
-        unfinished: the operations on it that stopped halfway.
+        units: The dataset's time ranges, in time order.
+        newest: The time of the dataset's newest row in the hot tier.
+        holds: The legal holds that protect the dataset's data from deletion.
+        quarantined: The start of each time range that failed a check and is quarantined.
+        when_hot: The size that some recently moved time ranges had while they were in the hot tier.
+        kept: The periods that `tiering untier` keeps in the hot tier.
+        problem: Why the hot tier could not be read, if so. `units` then has only what Tiering's metadata records.
+        conflict_count: The number of hot documents that must not replace their moved version, as of the last check.
+        moved_at: When the policy last moved any of the dataset's rows.
+        unfinished: The operations on the dataset that stopped halfway.
     """
 
     dataset: Dataset
@@ -109,7 +112,7 @@ class DatasetMap:
 
     @cached_property
     def totals(self) -> dict[Tier, UnitTotal]:
-        """The units, rows and bytes of each tier."""
+        """The number of time ranges, rows and bytes in each tier."""
         return {tier: self.total(self._tiers == _KINDS.index(tier)) for tier in TIERS}
 
     @cached_property
@@ -118,7 +121,7 @@ class DatasetMap:
 
     @cached_property
     def is_held(self) -> Mask:
-        """Which units are under a legal hold."""
+        """A mask that says which of the time ranges in `units` are under a legal hold."""
         mask = np.full(len(self.units), self.is_wholly_held)
         for hold in self.holds:
             if hold.begin and hold.end:
@@ -127,28 +130,28 @@ class DatasetMap:
 
     @property
     def needs_attention(self) -> bool:
-        """Whether `data_issues` has something to report."""
+        """Whether the dataset is unreadable, or has conflicts, quarantined data or an interrupted operation."""
         return bool(self.problem or self.conflict_count or self.quarantined or self.unfinished)
 
     @property
     def is_wholly_held(self) -> bool:
-        """Whether a legal hold covers the whole dataset, including future units."""
+        """Whether a legal hold covers the whole dataset, including data that arrives later."""
         return any(hold.begin is None for hold in self.holds)
 
     @cached_property
     def is_quarantined(self) -> Mask:
-        """Which units are quarantined."""
+        """A mask that says which of the time ranges in `units` are quarantined."""
         return self._begins_at(self.quarantined)
 
     @cached_property
     def gaps(self) -> NDArray[np.int64]:
-        """The start and end of each range between two units that has no data."""
+        """The start and end of each period without data between two of the dataset's time ranges."""
         ranges = np.column_stack((self.units["end"][:-1], self.units["begin"][1:]))
         return ranges[ranges[:, 0] < ranges[:, 1]]
 
     @property
     def span(self) -> tuple[datetime, datetime] | None:
-        """The start of the first unit and the end of the last; None if there is no unit."""
+        """The start of the dataset's first time range and the end of its last; None if it has no data."""
         return (
             (_from_unix_time(self.units["begin"][0]), _from_unix_time(self.units["end"][-1]))
             if len(self.units)
@@ -156,13 +159,14 @@ class DatasetMap:
         )
 
     def total(self, mask: Mask) -> UnitTotal:
-        """Return the count, rows and bytes of the units that `mask` selects."""
+        """Return the number, rows and bytes of the time ranges that `mask` selects."""
         return UnitTotal(int(mask.sum()), int(self.units["rows"][mask].sum()), int(self.units["bytes"][mask].sum()))
 
     def strip(self, width_min: float) -> list[StripPiece]:
-        """Return the segments of the dataset's timeline bar: tiers first, overlaid by gaps, holds and quarantines.
+        """Return the segments of the dataset's timeline bar: tiers first, then gaps, holds and quarantines.
 
-        The first unit of each run of a tier is widened by `width_min`: a hot week would vanish beside ten cold years.
+        Each stretch of one tier is widened by `width_min`, or a week of hot data would be invisible beside ten years of
+        cold data.
         """
         if not len(self.units):
             return []
@@ -185,7 +189,10 @@ class DatasetMap:
         ]
 
     def text_strip(self, length: int) -> str:
-        """Draw the strip with `SYMBOLS`. A hold on the whole dataset is left out, because it would hide the tiers."""
+        """Draw the dataset's timeline bar as `length` characters from `SYMBOLS`.
+
+        A legal hold on the whole dataset is left out, because it would hide the tiers.
+        """
         cells = [""] * length
         for piece in self.strip(1 / length):
             first = round(piece.left * length)
@@ -201,7 +208,7 @@ class DatasetMap:
         return np.isin(self.units["begin"], [unix_time(instant) for instant in instants])
 
     def _contiguous_ranges(self, mask: Mask) -> Iterable[tuple[int, int]]:
-        """Return the start and end time of each group of consecutive units that `mask` selects."""
+        """Return the start and end of each group of consecutive time ranges that `mask` selects."""
         changes = np.flatnonzero(np.diff(np.r_[False, mask, False]))
         return zip(self.units["begin"][changes[::2]], self.units["end"][changes[1::2] - 1], strict=True)
 
@@ -223,7 +230,7 @@ def to_units(dataset: Dataset, residences: Iterable[Residence]) -> Units:
 
 
 def overlay_units(*layers: Units) -> Units:
-    """Merge arrays of units into one, sorted by time. If units share a start time, the earliest array wins."""
+    """Merge arrays of time ranges into one sorted array. For equal start times, the earliest array wins."""
     units = np.concatenate(layers)
     return units.take(np.unique(units["begin"], return_index=True)[1])
 
@@ -248,7 +255,7 @@ def add_child_rows(units: Units, root_units: Units, in_table: UnitTotal) -> Unit
 
 
 def unix_time(instant: datetime) -> int:
-    """Convert to whole seconds."""
+    """Convert a datetime to Unix time, in whole seconds."""
     return (instant - _EPOCH) // timedelta(seconds=1)
 
 

@@ -1,6 +1,6 @@
-"""Evaluate the facts about a server: which features work there, which do not, and the remedy.
+"""Decide from a server's version and settings which of Tiering's features work there, and how to fix the rest.
 
-This is pure so that it can be tested with the facts of managed services such as RDS, Aurora and ElastiCache.
+This module does no I/O, so it can be tested with the settings of managed services such as RDS, Aurora and ElastiCache.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ LOGICAL_REMEDY = "In backup_strategy.postgresql, write `method: logical`, and re
 
 
 class DoctorVerdict(StrEnum):
-    """The severity of a finding. A problem must be fixed first; a limit only restricts a feature.
+    """The severity of a `tiering doctor` finding. PROBLEM must be fixed, while LIMIT only restricts a feature.
 
-    OK is only for what was tried, and its text says what that was.
+    OK is used only for something that was actually tested, and the finding's text says what that was.
     """
 
     OK = "ok"
@@ -44,12 +44,12 @@ class DoctorVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DoctorRemark:
-    """One finding about one server.
+    """One finding of `tiering doctor` about one server, bucket or table.
 
     Attributes:
-        server: such as `postgresql/main`; or a bucket or table.
-        topic: such as `version`, `moves` or `backups`.
-        remedy: empty if no action is needed.
+        server: What the finding is about: a server such as `postgresql/main`, a bucket or a table.
+        topic: The aspect that was checked, such as `version`, `moves` or `backups`.
+        remedy: What the operator should do. It is empty if no action is needed.
     """
 
     server: str
@@ -284,7 +284,10 @@ def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:
 def check_bucket(
     bucket: str, use: str, facts: BucketFacts, locked: Sequence[str] = (), *, needs_versions: bool = True
 ) -> Iterator[DoctorRemark]:
-    """Check a bucket for its use: `lake`, `backup` or `files`. `locked` are the datasets with `lock: true`."""
+    """Check that a bucket exists, and has the versioning and Object Lock settings that its use requires.
+
+    `use` is `lake` (Parquet files), `backup` or `files`. `locked` lists the datasets with `lock: true`.
+    """
     server = f"s3/{bucket}"
     if not facts.exists:
         remedy = f"Run `tiering {'backups init' if use == 'backup' else 'install'}`, or create the bucket yourself."

@@ -1,6 +1,7 @@
-"""Estimate what the scheduled runs download in a month, from the sizes of the backups and of the lake.
+"""Estimate how much the scheduled runs download from S3 in a month, from the sizes of backups and cold data.
 
-Moves, sweeps, queries and restores are not counted: they follow the data's growth and its users, not a schedule.
+Data moves, cleanup, queries and restores are not counted, because they depend on the data's growth and its users, and
+not on a schedule.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ DRILL = "drill.dr_drill"
 SCRUB = "scrub.scrub"
 
 LISTED_BYTES = 330
-"""The XML of one object in an S3 listing."""
+"""The size of the XML that describes one object in an S3 listing."""
 
 _RECORDS_PER_BACKUP = 2
 _CATALOGUE_LISTINGS = 3  # of all stores, in a run that takes a backup
@@ -41,7 +42,7 @@ class ScheduledRuns:
 
 
 def count_runs(deployments: Iterable[Deployment]) -> list[ScheduledRuns]:
-    """Count the monthly runs of each scheduled backup, test restore, drill and scrub."""
+    """Count the monthly runs of each scheduled backup, test restore, recovery test and file integrity check."""
     runs = []
     for deployment in deployments:
         if deployment.function in (BACKUP, TEST_RESTORE, DRILL, SCRUB) and not deployment.obstacle:
@@ -116,12 +117,12 @@ class DownloadEstimator:
         return sum(map(self.checks, self.sources)) + search_bytes
 
     def lake_copies(self, sizes: SourceSizes) -> float:
-        """Return the monthly bytes that lake backups read from the lake: new objects, and two listings per backup."""
+        """Return the monthly bytes read to back up the Parquet files: new files, and two listings per backup."""
         count = self.count_backups(sizes, BackupKind.FULL)
         return sizes.monthly_new_bytes + count * 2 * sizes.version_count * LISTED_BYTES if count else 0.0
 
     def drills(self) -> float:
-        """Return the monthly bytes that recovery drills download, excluding the WAL and oplog that they replay."""
+        """Return the monthly bytes that disaster recovery tests download, excluding replayed WAL and oplog."""
         tiers: dict[object, Objective] = {objective.tier: objective for objective in self.tiers}
         size_bytes = 0.0
         for scheduled in self.runs:
@@ -137,7 +138,10 @@ class DownloadEstimator:
         return size_bytes
 
     def scrubs(self, readable_bytes: int) -> float:
-        """Return the monthly bytes that scrubs read, given the lake's size outside archive storage classes."""
+        """Return the monthly bytes that `tiering scrub` reads to check the Parquet files for damage.
+
+        `readable_bytes` is the size of the files that are not in an archive storage class.
+        """
         size_bytes = 0.0
         for scheduled in self.runs:
             if scheduled.function == SCRUB:
@@ -176,7 +180,7 @@ class DownloadEstimator:
 
 
 def _reads_all(sizes: SourceSizes, proof: object) -> bool:
-    """Return whether a check reads a whole backup, and not only the chunks that earlier backups lack."""
+    """Return whether verifying a backup reads all of it, and not only the chunks that earlier backups lack."""
     if sizes.store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION):
         return bool(proof)
     return sizes.store is not StoreName.LAKE

@@ -11,8 +11,10 @@ class NewestRow:
     """The time of the newest row found in a dataset, which may be an estimate.
 
     Attributes:
-        insert_count: the server's count of the table's inserts, if only its last page and its statistics were read.
-        has_free_space: whether such a table has lost rows, so that new ones need not be on its last page.
+        insert_count: The server's count of inserts into the table. It is set only if `at` was estimated from the
+            table's last page and statistics.
+        has_free_space: Whether rows were deleted or updated in such a table, so that new rows need not be on its last
+            page.
     """
 
     at: datetime

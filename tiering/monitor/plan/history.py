@@ -1,4 +1,4 @@
-"""A day of metrics in a few megabytes, for the charts and the latency percentiles."""
+"""Keep one day of metrics in a few megabytes of memory, for the charts and the latency percentiles."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from numpy.typing import NDArray
 from tiering.model.watched import Series
 
 POLLS_MAX = 5760
-"""One day, at one poll every 15 seconds."""
+"""The number of polls that the metric history keeps: one day, at one poll every 15 seconds."""
 
 DAY_SECONDS = 86_400.0
 BREAK_SECONDS = 60.0
-"""A chart does not join values that are further apart."""
+"""A chart's line is interrupted between two values that are further apart than this."""
 
 
 class PollHistory:
-    """The values of the latest polls. A missing value is stored as NaN."""
+    """The metric values of the monitor's latest polls. A missing value is stored as NaN."""
 
     def __init__(self, polls_max: int = POLLS_MAX) -> None:
         self._polls_max = polls_max
@@ -86,7 +86,10 @@ class PollHistory:
         return points[::-1]
 
     def downsample(self, series: Series, count: int, begin: float = 0.0) -> list[tuple[float, float | None]]:
-        """Reduce a series from `begin` on to about `count` maxima. None marks where it was not reported."""
+        """Reduce a series from `begin` on to about `count` points, each the maximum of its interval.
+
+        A point whose value is None marks a period in which the series was not reported.
+        """
         if series not in self._values:
             return []
         times = np.array(self._times)

@@ -14,10 +14,10 @@ class MetricDefinition:
     """The definition of a metric.
 
     Attributes:
-        name: its name; Prometheus gets it with the prefix `tiering_`.
-        unit: "share", "seconds", "bytes", "per second" or "count".
-        of: the name of its label (`Series.of`); empty if it has none.
-        text: its description.
+        name: The metric's name. It is exported to Prometheus with the prefix `tiering_`.
+        unit: One of "share", "seconds", "bytes", "per second" or "count".
+        of: The name of the metric's label, whose value is `Series.of`. It is empty if the metric has no label.
+        text: A description of what the metric measures.
     """
 
     name: str
@@ -126,7 +126,7 @@ RATES = {
     "gateway_commands": "gateway_command_rate",
     "gateway_recalled_documents": "gateway_recall_rate",
 }
-"""The metric that each counter's rate is reported as."""
+"""For each cumulative counter, the name of the metric that reports its rate per second."""
 
 SUMMED_RATES = ("eviction_rate", "key_expiration_rate")
 """Rates that are summed over all servers."""

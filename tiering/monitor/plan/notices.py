@@ -19,11 +19,11 @@ DETAIL_CHARACTERS_MAX = 500
 
 @dataclass(frozen=True, slots=True)
 class Notification:
-    """A notification to send now.
+    """A notification about alerts that is due to be sent now.
 
     Attributes:
-        firing: alerts that are new or due to be repeated.
-        resolved: alerts that were notified and have stopped firing.
+        firing: The alerts that have started to fire, or whose notification is due to be repeated.
+        resolved: The alerts that users were notified about, and that have stopped firing.
     """
 
     firing: tuple[Key, ...] = ()
@@ -32,11 +32,11 @@ class Notification:
 
 @dataclass(frozen=True, slots=True)
 class SentNotifications:
-    """The notifications sent so far.
+    """The record of which alerts users have been notified about.
 
     Attributes:
-        at: when each firing alert was last notified.
-        waits_since: since when a change has been waiting to be sent; None if there is none.
+        at: For each firing alert, the Unix time of its last notification.
+        waits_since: The Unix time since which a change has been waiting to be sent, or None if there is none.
     """
 
     at: Mapping[Key, float] = field(default_factory=dict)
@@ -46,10 +46,10 @@ class SentNotifications:
 def choose_notification(
     states: AlertStates, sent: SentNotifications, silenced: Mapping[str, float], now: float, held: Collection[Key] = ()
 ) -> tuple[Notification | None, SentNotifications]:
-    """Return the notification that is due, if any, and the updated record of sent ones.
+    """Return the notification that is due, if any, and the updated record of sent notifications.
 
-    `silenced` has the end of each alert's silence. Nothing is said about the alerts in `held`. An alert that is
-    pending again, as after a restart, has not resolved.
+    `silenced` maps each silenced alert to the end of its silence. The alerts in `held` are left out of the
+    notification. An alert that is pending again, as after a restart, is not reported as resolved.
     """
     unsilenced = {key for key in (*states, *sent.at) if silenced.get(key[0], 0.0) <= now and key not in held}
     firing = {key for key in unsilenced & states.keys() if states[key].is_firing}

@@ -14,7 +14,7 @@ Lags = Mapping[str, float | None]
 
 
 class ReplicaTracker:
-    """The replicas of one store, and when each was last known to be up to date."""
+    """Tracks the replicas of one database, and when each was last known to be up to date."""
 
     def __init__(self, store: str) -> None:
         self._store = store
@@ -24,7 +24,10 @@ class ReplicaTracker:
         return name in self._current_at
 
     def observe(self, lags: Lags, now: float) -> dict[Series, float]:
-        """Return `replication_lag` for these replicas, and forget all others. An unknown lag grows with time."""
+        """Return the `replication_lag` metric for these replicas, and forget all other replicas.
+
+        If a replica's lag is unknown, the time since it was last up to date is reported.
+        """
         current_at = self._current_at
         self._current_at = {name: current_at.get(name, now) if lag is None else now - lag for name, lag in lags.items()}
         return {Series("replication_lag", f"{self._store}, {name}"): now - at for name, at in self._current_at.items()}

@@ -50,7 +50,10 @@ def check_interval(server: str, rules: StoreStrategy, restores: Sequence[TimedRe
 
 
 def check_rto(server: str, restores: Sequence[TimedRestore], size_bytes: int, rto: timedelta) -> Iterator[DoctorRemark]:
-    """Report a restore that would miss the RTO at the measured rate. `size_bytes` is that of the newest full backup."""
+    """Warn if a restore would exceed the RTO, at the rate measured in test restores.
+
+    `size_bytes` is the size of the newest full backup.
+    """
     duration = max((_estimate_restore(restore, size_bytes) for restore in restores), default=timedelta())
     if duration > rto:
         rate = format_bytes(round(size_bytes / duration.total_seconds()))
@@ -61,7 +64,7 @@ def check_rto(server: str, restores: Sequence[TimedRestore], size_bytes: int, rt
 
 
 def check_snapshot(server: str, backup: Backup) -> Iterator[DoctorRemark]:
-    """Report a logical backup that held its snapshot for long."""
+    """Warn if a logical backup kept its snapshot open for so long that it held back VACUUM and migrations."""
     duration = backup.ended_at - backup.began_at
     if backup.is_logical and duration > SNAPSHOT_MAX:
         text = f"the newest logical backup held back VACUUM, moves and migrations for {_format_duration(duration)}"

@@ -44,7 +44,7 @@ def promql_expression(alert: AlertRule) -> str:
 
 
 def _remedy_template(alert: AlertRule) -> str:
-    """Write `AlertRule.remedy_for` in the template language of Prometheus."""
+    """Return an alert's remedy text as a Prometheus template, which fills in the labels like `remedy_for`."""
     label = f"$labels.{METRICS_BY_NAME[alert.metric].of}"
     return alert.remedy.format(
         subject="{{ " + label + " }}",

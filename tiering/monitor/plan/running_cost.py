@@ -23,11 +23,12 @@ _REQUESTS_PER_BACKUP = 40
 
 @dataclass(frozen=True, slots=True)
 class RunningCost:
-    """The monthly cost besides the storage of the tiers.
+    """The monthly costs other than storing the tiers: backups, S3 requests and downloads.
 
     Attributes:
-        backup_bytes: the backups and archives in a bucket.
-        requests_idle, requests_busy: the cost of requests if the applications never commit, and if they always do.
+        backup_bytes: The size of the backups and the WAL and oplog archives that are stored in a bucket.
+        requests_idle, requests_busy: The cost of S3 requests if the applications never commit, and if they commit all
+        the time.
     """
 
     backup_bytes: int = 0

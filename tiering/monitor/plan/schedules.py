@@ -16,7 +16,7 @@ from tiering.model.text import plural
 STALL_RUNS = 3
 NAMED_MAX = 3
 QUIET_TIME_MAX = timedelta(days=4)
-"""For how long a healthy feed may write nothing: a long weekend."""
+"""The longest time for which a healthy data feed may write no rows, which is a long weekend."""
 
 _TIER_CHANGES = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
 
@@ -79,7 +79,7 @@ class StalledUnits:
 
     @property
     def remedy(self) -> str:
-        """Where to find the cause."""
+        """A message that tells the operator where to find out why the data did not move."""
         return (
             f"Read the logs of those runs in Prefect, and run `tiering explain {self.dataset}`. See "
             "docs/runbooks/stuck-unit.md."
@@ -91,7 +91,8 @@ def find_stalls(
 ) -> Iterator[StalledUnits]:
     """Yield the time ranges that were due to move at the first of the recent runs, and still have not moved.
 
-    Holds, pins, quarantines and `wait_for_backup` keep a unit on purpose or have an alert, so it is not due.
+    A range does not count as due if it is under a legal hold, pinned to its tier, quarantined or waiting for a backup.
+    Those are intentional, or have their own alert.
     """
     residences = [_without_obstacles(residence) for residence in progress.residences]
     due_now = _due_by_flow(progress, residences, progress.newest, now)
@@ -111,9 +112,9 @@ def find_stalls(
 
 
 def _without_obstacles(residence: Residence) -> Residence:
-    """Return a unit's state without late rows, overlaps or an unfinished move.
+    """Return a time range's state as if it had no rows written after its move, no overlap and no open move.
 
-    These would hide the move that the unit's age calls for, and may themselves be the cause of the stall.
+    These conditions would hide the move that the range's age calls for, and may themselves be why it does not move.
     """
     has_obstacle = residence.late_count or residence.overlaps or residence.move_state
     if not has_obstacle or residence.quarantine or residence.lease_owner:

@@ -11,15 +11,15 @@ from tiering.monitor.plan.alerts import ALERTS, AlertRule, AlertStates
 
 @dataclass(frozen=True, slots=True)
 class MonitorState:
-    """The result of the last poll.
+    """The metric values and alert states as of the monitor's last poll.
 
     Attributes:
-        now: its Unix time.
-        silenced: the end of each alert's silence.
-        silent: for each unreachable store, the seconds since it last responded.
-        has_channels: whether notifications go anywhere besides the log.
-        details: see `Sample`.
-        rules: the alerts, with the policy's thresholds.
+        now: The Unix time of the poll.
+        silenced: For each silenced alert, the Unix time at which its silence ends.
+        silent: For each unreachable server, the seconds since it last responded.
+        has_channels: Whether notifications go anywhere besides the log.
+        details: For some series, a text that explains the value and is included in notifications.
+        rules: The alert rules, with the policy's thresholds.
     """
 
     now: float

@@ -1,4 +1,4 @@
-"""Price the downloads and the charges of the storage classes, and find the `test_restore` line that lowers the bill."""
+"""Price S3 downloads and storage class fees, and find a `test_restore` schedule that lowers the bill."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SAVED_COST_MIN = 1.0  # a month; less is no reason to test fewer backups
 _AGES_BEGIN = datetime(2024, 1, 1, tzinfo=UTC)
 
 ClassBytes = Mapping[tuple[str, str], int]
-"""(dataset, storage class) → the bytes of its lake objects or files."""
+"""For each (dataset, storage class), the total size in bytes of the dataset's files in that class."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +44,12 @@ class MonthlyDownload:
 
 @dataclass(frozen=True, slots=True)
 class ClassCharges:
-    """What a storage class charges besides storage.
+    """The fees that an S3 storage class charges in addition to storage.
 
     Attributes:
-        read_once: the retrieval fee for all of its bytes.
-        leaving_early: the monthly charge for objects that the policy moves on or expires within `minimum_days`.
+        read_once: The retrieval fee for reading all the data in this class once.
+        leaving_early: The monthly fee for objects that the policy moves on or expires before `minimum_days` have
+            passed.
     """
 
     storage_class: StorageClass
@@ -60,7 +61,10 @@ class ClassCharges:
 
 
 def download_price(prices: Prices, location: str, url: str) -> float:
-    """Return the price per GiB from the `lake` or the `backups`, whose endpoint is `url`."""
+    """Return the price per GiB of downloads from the S3 endpoint `url`.
+
+    `location` is `lake` for the Parquet files, or `backups`.
+    """
     is_aws = (urlsplit(url).hostname or "").endswith(".amazonaws.com")
     default = AWS_DOWNLOAD_GIB if is_aws and prices.currency == "USD" else 0.0
     return dict(prices.download_gib).get(location, default)
@@ -87,9 +91,9 @@ def price_downloads(
 def price_scrubs(
     estimator: DownloadEstimator, datasets: Sequence[Dataset], stored: ClassBytes, prices: Prices, lake_gib: float
 ) -> list[MonthlyDownload]:
-    """Estimate the monthly download cost of scrubs, including the retrieval fee for STANDARD_IA.
+    """Estimate the monthly download cost of `tiering scrub`, which checks the Parquet files for damage.
 
-    Scrubs skip file datasets and archive storage classes.
+    The cost includes the retrieval fee for STANDARD_IA. That check skips file datasets and archive storage classes.
     """
     names = [dataset.name for dataset in datasets if dataset.has_rows]
     infrequent_bytes = sum(stored.get((name, StorageClass.STANDARD_IA), 0) for name in names)
@@ -134,7 +138,7 @@ def _retrieval_price(prices: Prices, storage_class: StorageClass) -> float:
 
 
 def _stay_days(dataset: Dataset, storage_class: StorageClass) -> float:
-    """Return how long the policy keeps an object in a class; 0 if it does not use the class, or sets no end."""
+    """Return how many days the policy keeps an object in a storage class; 0 if never, or without an end."""
     ages = dict(dataset.storage)
     if storage_class not in ages:
         return 0.0

@@ -34,7 +34,7 @@ from tiering.stores.redis.errors import connect_redis, map_redis_errors
 PROBE_BYTES = 4096
 STREAM_BATCH = 5000
 UNAUTHORIZED = 13
-"""MongoDB's error code."""
+"""MongoDB's error code for a command that the user is not authorized to run."""
 
 # Without pg_read_all_stats, other roles' sessions have no type. `numbackends` is public, but also counts autovacuum.
 _SERVER = """
@@ -127,7 +127,10 @@ def _member_lags(status: Mapping[str, Any], arbiters: Collection[str]) -> Lags:
 
 
 class RedisCollector:
-    """Collects INFO from every master, and the reports that access clients append to a stream. Not thread-safe."""
+    """Collects Redis metrics from every master's INFO, and the metrics that applications report. Not thread-safe.
+
+    Tiering's client library appends the applications' reports to a Redis stream.
+    """
 
     def __init__(self, url: SecretStr, timeout_seconds: float) -> None:
         self._url = url
@@ -222,7 +225,7 @@ def _connected_replicas(masters: dict[str, dict[str, Any]]) -> Lags:
 
 
 class BucketCollector:
-    """Measures the latency of a HeadBucket request, or of finding the marker of a backup directory."""
+    """Measures storage latency: of a HeadBucket request, or of finding a backup directory's marker file."""
 
     def __init__(self, bucket: Bucket | BackupDirectory, name: str, reuse_seconds: float) -> None:
         self._bucket = bucket

@@ -24,7 +24,7 @@ _MOVE_ACTIONS = {"find", "insert", "update", "remove", "createCollection", "crea
 
 
 def mongo_facts(url: SecretStr, name: str, databases: Sequence[str] = ()) -> MongoFacts:
-    """Inspect a MongoDB server, and our rights on the `databases` in which documents move."""
+    """Inspect a MongoDB server, and the rights of Tiering's user on the `databases` whose documents are moved."""
     with MongoServer(url, name) as server:
         info = server.read_server_info()
         refusal = ""

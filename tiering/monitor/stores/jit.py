@@ -1,4 +1,4 @@
-"""Find the readers of history views whose sessions begin with JIT compilation on."""
+"""Find the PostgreSQL roles that read a dataset's view of all tiers with JIT compilation turned on."""
 
 from __future__ import annotations
 

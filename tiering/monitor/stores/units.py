@@ -1,4 +1,4 @@
-"""Convert the ledger's units to the arrays and totals of the data map."""
+"""Read the moved time ranges from Tiering's metadata into the NumPy arrays that the data map uses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _ELEMENT = np.dtype([("length", ">i4"), ("value", ">i8")])
 
 
 def moved_units(connection: Connection, dataset: Dataset) -> list[Units]:
-    """Read the units that have left the hot tier, as one array for each stage."""
+    """Read a dataset's time ranges that have left the hot tier, as one array for each `LifecycleStage`."""
     by_stage = []
     for tier, storage_class, is_compressed, *arrays in read_unit_arrays(connection, dataset.name):
         begins, ends, rows, sizes = (np.frombuffer(a, _ELEMENT, offset=_ARRAY_HEADER_BYTES)["value"] for a in arrays)
@@ -35,5 +35,5 @@ def moved_units(connection: Connection, dataset: Dataset) -> list[Units]:
 
 
 def size_when_hot(connection: Connection, dataset: str) -> UnitTotal:
-    """Sum the sizes that the most recently moved units had in the hot tier."""
+    """Sum the sizes that a dataset's most recently moved time ranges had in the hot tier."""
     return UnitTotal(*sum_hot_sizes(connection, dataset))
