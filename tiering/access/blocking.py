@@ -26,18 +26,24 @@ else:
 
 READS = 2
 WRITES = 1
-"""Threads per client; each can use a core and 0.5 GB. The pools are separate so that reads never wait for writes."""
+"""The number of threads per client for archival writes; READS is that for reads from the cold tier.
+
+Each thread can use a core and 0.5 GB. The pools are separate so that reads never wait for writes.
+"""
 
 TRANSFERS = 4
-"""Threads for files, so that a long download delays no cold read."""
+"""The number of threads for file uploads and downloads, so that a long download delays no read from S3."""
 
 Result = TypeVar("Result")
 Wait = Callable[[Coroutine[Any, Any, Any]], Any]
-"""Runs a coroutine in the client's event loop and returns its result, so that a thread can use the async drivers."""
+"""A function that runs a coroutine in the client's event loop and returns its result.
+
+It lets a worker thread use the asynchronous database drivers.
+"""
 
 
 class StoreThreads:
-    """Runs one client's blocking work in thread pools.
+    """Runs one client's blocking work, such as reading Parquet files from S3, in thread pools.
 
     The threads share one set of store connections, which is opened on first use.
     """
@@ -55,12 +61,12 @@ class StoreThreads:
 
     @property
     def can_read_now(self) -> bool:
-        """Whether the lake is configured and a read thread is free, so that `read` would start at once."""
+        """Whether S3 is configured and a read thread is free, so that `read` would start at once."""
         return self.can_open_stores and len(self._reading_threads) < READS
 
     @property
     def can_open_stores(self) -> bool:
-        """Whether the lake's packages are installed and its address is set."""
+        """Whether the packages for reading the cold tier are installed, and the address of S3 is set."""
         return extras.COLD.is_installed and bool(self._settings.s3_url)
 
     def require_stores(self) -> None:
@@ -90,9 +96,10 @@ class StoreThreads:
         return await self.convert(run, self._reads)
 
     async def convert(self, action: Callable[[Wait], Result], threads: ThreadPoolExecutor | None = None) -> Result:
-        """Run `action` in a thread, without opening the stores.
+        """Run `action` in a thread, without opening the synchronous connections to the databases and S3.
 
-        By default this uses the event loop's own thread pool, so `action` does not queue behind cold reads.
+        By default this uses the event loop's own thread pool, so `action` does not queue behind reads from the cold
+        tier.
         """
         loop = asyncio.get_running_loop()
 

@@ -5,7 +5,8 @@
         bars = await access.read("market_bars", begin, end, where={"symbol": "600519"}, form="pandas")
         await access.write("positions", [row], mode="real_time")
 
-Use one client per event loop. It shares connections and in-flight loads, and listens for ledger changes.
+Use one client per event loop. It shares connections and running database loads among its callers, and is notified when
+data moves between tiers.
 """
 
 from __future__ import annotations
@@ -75,16 +76,16 @@ class Access(ClientParts):
     # -- by key --------------------------------------------------------------------------------------------
 
     async def get(self, key: Key, load: Load | None = None, *, budget: float | None = None) -> Any:
-        """Return a key's value from the cache or, on a miss, from its source. Return None if there is no value.
+        """Return a key's value from the cache or, on a miss, from the database. Return None if there is none.
 
         Args:
-            key: for example `QUOTE.key("600519", "CN")`.
-            load: replaces the source of the key's kind.
-            budget: the timeout in seconds. The default is 0.1, or with `load` the cold budget, 30.
+            key: The cache key, for example `QUOTE.key("600519", "CN")`.
+            load: An async function that loads the value on a miss, in place of the built-in query for this kind of key.
+            budget: The timeout in seconds. The default is 0.1, or 30 if `load` is given.
 
         Raises:
-            TimedOut: the budget ran out. The load continues, so the next call may find its result.
-            StoreUnavailable: neither the cache nor the database responds.
+            TimedOut: The timeout has passed. The load continues, so the next call may find its result in the cache.
+            StoreUnavailable: Neither the cache nor the database responds.
         """
         if key.kind.is_sole:
             return (await self.look(key, load, budget=budget)).value
@@ -95,7 +96,7 @@ class Access(ClientParts):
         return await self._reading.get(key, load, self.budgets.cold if budget is None else budget)
 
     async def look(self, key: Key, load: Load | None = None, *, budget: float | None = None) -> Answer:
-        """Like `get`, but also return where the value came from and whether it is confirmed."""
+        """Like `get`, but also return where the value came from and whether it is confirmed to be current."""
         await self._enter()
         if key.kind.is_sole:
             if load is not None:
@@ -133,10 +134,12 @@ class Access(ClientParts):
         """Store a value for a key that is not loaded from a dataset. It is kept only in Redis, until it expires.
 
         Returns:
-            Whether the value would survive a failover. True only for a `session:` key that a replica has confirmed.
+            Whether the value would survive a Redis failover. This is True only for a `session:` key that a replica has
+            confirmed.
 
         Raises:
-            PermanentError: the kind has a source, or the value would not come back equal.
+            PermanentError: This kind of key is loaded from a dataset, or the value cannot be stored without changing
+                it.
             StoreUnavailable: Redis does not respond.
         """
         await self._enter()
@@ -187,8 +190,8 @@ class Access(ClientParts):
         """Return a row by primary key, or None. The row is never older than an acknowledged `real_time` write.
 
         Raises:
-            InDeepArchive: the row's unit is in deep archive; `read` requests its restore.
-            TimedOut, StoreUnavailable: as for `get`. A cold row needs a budget of seconds.
+            InDeepArchive: The row is in S3 Glacier Deep Archive. Call `read` to request its restore.
+            TimedOut, StoreUnavailable: As for `get`. A row in the cold tier needs a `budget` of several seconds.
         """
         await self._enter()
         definition = self._directory.dataset(dataset)
@@ -244,23 +247,28 @@ class Access(ClientParts):
         """Return a dataset's rows in `[begin, end)`, each exactly once, from any tier, ordered by time and key.
 
         Args:
-            dataset: its name in the policy file.
-            begin: inclusive and timezone-aware; for a table with a `time_zone`, a naive time is in that zone.
-            end: exclusive and timezone-aware.
-            where: column → a value, or a list of accepted values. None matches NULL or a missing field.
-            columns: the columns to return; all by default.
-            tier: "auto" consults the ledger. "hot" tries the cached result of the same query first. "warm" queries the
-                database and falls back to the cache if it is unavailable. "cold" reads through a ticket.
-            form: "rows", "arrow" or "pandas".
-            newest_first: reverses the order.
-            limit: the maximum number of rows; 0 for no limit. Units beyond the last of them are not read.
-            budget: the timeout in seconds. The default is 0.1 for hot, 1 for warm and 30 for cold.
+            dataset: The dataset's name in the policy file.
+            begin: The inclusive start, with a time zone. For a table with a `time_zone`, a naive time is in that zone.
+            end: The exclusive end, with a time zone.
+            where: For each column to filter by, a value or a list of accepted values. None matches NULL or a missing
+                field.
+            columns: The columns to return. The default is all columns.
+            tier: Where to read. "auto" reads whichever tiers hold the rows. "hot" first tries the cached result of the
+                same query. "warm" queries the database, and falls back to the cache if the database is unavailable.
+                "cold" runs the read in the background, as `fetch` does, and waits for it.
+            form: The type of the result: "rows" (a list of dicts), "arrow" or "pandas".
+            newest_first: Whether to reverse the order.
+            limit: The maximum number of rows, or 0 for no limit. Time ranges beyond the last returned row are not read.
+            budget: The timeout in seconds. The default is 0.1 for hot, 1 for warm and 30 for cold.
 
         Raises:
-            NotFound: the dataset is unknown, or "hot" or "warm" was requested for a range that is partly cold.
-            InDeepArchive: rows must be restored first. The error has the expected time.
-            NotReconciled: after a restore or failover, the answer could be short until `tiering reconcile` has run.
-            TimedOut, StoreUnavailable: a store does not respond within the budget.
+            NotFound: The dataset is unknown, or "hot" or "warm" was requested for a range that is partly in the cold
+                tier.
+            InDeepArchive: Some rows must first be restored from S3 Glacier Deep Archive. The error has the expected
+                time.
+            NotReconciled: After a restore or failover, rows could be missing from the result until `tiering reconcile`
+                has run.
+            TimedOut, StoreUnavailable: A database or S3 does not respond within the timeout.
         """
         await self._enter()
         begin, end = (on_clock(self._directory.readable_dataset(dataset), at) for at in (begin, end))
@@ -300,7 +308,7 @@ class Access(ClientParts):
         form: ResultForm = "rows",
         budget: float | None = None,
     ) -> Any:
-        """Return a symbol's bars of the last `days`, oldest first. Raises the same errors as `read`."""
+        """Return a symbol's price bars of the last `days`, oldest first. Raises the same errors as `read`."""
         now = datetime.now(UTC)
         where = {"symbol": symbol, "timeframe": timeframe}
         return await self.read(
@@ -367,7 +375,7 @@ class Access(ClientParts):
         newest_first: bool = False,
         limit: int = 0,
     ) -> Ticket:
-        """Start reading a range from any tier, and return a ticket immediately.
+        """Start reading a time range from any tier in the background, and immediately return a `Ticket` for it.
 
         To get the result, use `await ticket.result()` or `ticket.on_ready(callback)`. Any process can also subscribe to
         the Redis channel `ticket.channel` or call `access.poll(ticket.id)`.
@@ -377,7 +385,7 @@ class Access(ClientParts):
         return self._tickets.fetch(make_range(dataset, begin, end, where, columns, newest_first, limit))
 
     async def poll(self, ticket_id: str) -> TicketStatus:
-        """Return a ticket's status. Raises NotFound after an hour."""
+        """Return the status of a background read that `fetch` has started. Raises NotFound after an hour."""
         await self._enter()
         return await self._tickets.poll(ticket_id)
 
@@ -390,7 +398,7 @@ class Access(ClientParts):
         return await self._tickets.collect(ticket_id, form)
 
     async def tier_of(self, dataset: str, at: datetime) -> Tier:
-        """Return the tier that holds the rows of a timestamp, according to the ledger."""
+        """Return the tier that holds a dataset's rows with the timestamp `at`, according to Tiering's metadata."""
         await self._enter()
         locations = await self._directory.locations(dataset, at, at.max.replace(tzinfo=UTC), self.budgets.warm)
         return tier_of([unit for unit in locations if unit.begin <= at < unit.end], at, at.max.replace(tzinfo=UTC))
@@ -403,18 +411,20 @@ class Access(ClientParts):
         """Upsert rows by primary key.
 
         Args:
-            dataset: its name in the policy file.
-            rows: mappings of column → value.
-            mode: what has happened when the call returns. "real_time": the rows are in the database and the cache is
-                updated. "analytical": they are in the journal on local disk, and reach the database in about a second.
-                "archival": they are committed to the lake and verified; only for units that are old enough.
-            budget: the timeout in seconds. The default is 2, or 600 for archival writes.
+            dataset: The dataset's name in the policy file.
+            rows: The rows to write, each a mapping from column name to value.
+            mode: What has happened when the call returns. With "real_time", the rows are in the database and the cache
+                is updated. With "analytical", they are in a journal on local disk, and reach the database in about a
+                second. With "archival", they are written to Parquet files on S3 and verified; this mode is only for
+                rows that are old enough for the cold tier.
+            budget: The timeout in seconds. The default is 2, or 600 for archival writes.
 
         Raises:
-            TimedOut: the outcome is unknown. Retrying is safe.
-            Throttled: analytical rows arrive faster than their database accepts them.
-            StoreUnavailable: nothing was written. An archival write may be partly done; a retry resumes it.
-            InDeepArchive: the unit of an archival write must be restored first. The error has the expected time.
+            TimedOut: The outcome is unknown. Retrying is safe.
+            Throttled: Rows in "analytical" mode arrive faster than their database accepts them.
+            StoreUnavailable: Nothing was written. An archival write may be partly done, and a retry resumes it.
+            InDeepArchive: An archival write concerns data that must first be restored from S3 Glacier Deep Archive. The
+                error has the expected time.
         """
         await self._enter()
         definition = self._directory.dataset(dataset)
@@ -522,5 +532,5 @@ class Access(ClientParts):
 
 @lru_cache(maxsize=64)
 def _journaled_result(row_count: int) -> Written:
-    """Return the result of an analytical write. Cached, so that single-row writes do not each allocate one."""
+    """Return the result of a write in `analytical` mode. Cached, so that single-row writes allocate nothing."""
     return Written(row_count, is_durable=False, is_cached=False)

@@ -77,7 +77,10 @@ _BASES: dict[type, Callable[[Any], Any]] = {
     float: float,
     int: _pack_integer,
 }
-"""Tuples, and subclasses such as enums, are encoded as the built-in type."""
+"""For each built-in type, the function that converts its subclasses, such as enums, for msgpack.
+
+Tuples are converted to lists.
+"""
 
 _PACK: dict[type, Callable[[Any], tuple[int, bytes]]] = {
     Decimal: lambda value: (_DECIMAL, str(value).encode()),

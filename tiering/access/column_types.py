@@ -9,7 +9,10 @@ from functools import cached_property
 from tiering.access.stores.postgres import quote_name
 
 ArrowTypeSpec = tuple[str, *tuple[int | str, ...]]
-"""The name of a type's factory in pyarrow, and its arguments. Reading rows does not need pyarrow itself."""
+"""An Arrow type, as the name of its pyarrow factory function followed by the arguments.
+
+Types are described this way so that reading rows as dicts does not need pyarrow.
+"""
 
 _ARROW: dict[str, ArrowTypeSpec] = {
     "boolean": ("bool_",),
@@ -34,13 +37,14 @@ _LIKE_PYTHON = ("text", "character varying", "smallint", "integer", "bigint", "u
 
 @dataclass(frozen=True)
 class ColumnType:
-    """A column of a hot table. Types are written as `format_type()` does.
+    """The type and collation of a column in a hot table. Types are spelled as `format_type()` spells them.
 
     Attributes:
-        base: the type without domain and modifier. A filter's value is cast to it, which neither rounds nor truncates.
-        element: the type without domain; of an array, that of its elements.
-        collation: the name of a nondeterministic collation, under which different strings can be equal.
-        own_collation: the name of its collation, unless that is the database's.
+        base: The type without its domain and modifier. Filter values are cast to this type, which neither rounds nor
+            truncates them.
+        element: The type without its domain. For an array, this is the type of its elements.
+        collation: The name of the column's collation if it is nondeterministic, so that different strings can be equal.
+        own_collation: The name of the column's collation, unless that is the database's default.
     """
 
     name: str
@@ -66,16 +70,16 @@ class ColumnType:
 
     @property
     def sorts_like_python(self) -> bool:
-        """Whether Python compares its values as PostgreSQL does in `sort_expression`."""
+        """Whether Python sorts this column's values in the same order as PostgreSQL with `sort_expression`."""
         return self.base in _LIKE_PYTHON
 
     def sort_expression(self, expression: str = "") -> str:
-        """Return the sort expression. Text is sorted by code point, on which all databases and the lake agree."""
+        """Return SQL for sorting by this column. Text is sorted by code point, so that all tiers agree."""
         return (expression or quote_name(self.name)) + (' COLLATE "C"' if self.is_collatable else "")
 
     @cached_property
     def arrow_element(self) -> ArrowTypeSpec | None:
-        """The Arrow type of its values, or of an array's elements; None if Arrow has none."""
+        """The Arrow type of this column's values, or of an array's elements; None if Arrow has no such type."""
         if match := _NUMERIC.fullmatch(self.element):
             precision = int(match[1])
             scale = int(match[2])

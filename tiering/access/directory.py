@@ -1,4 +1,4 @@
-"""The client's cache of dataset metadata: columns and keys from the catalog, and unit locations from the ledger."""
+"""Cache dataset metadata in the client: each table's columns and key, and the tier of each moved time range."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ _KEY = """SELECT a.attname FROM pg_index i JOIN unnest(i.indkey) WITH ORDINALITY
 
 @dataclass(frozen=True)
 class TableShape:
-    """The columns of a hot table, in order.
+    """The columns and the primary key of a dataset's table in the hot tier.
 
     Attributes:
-        columns: (name, type) of the columns that can be written, which excludes generated ones.
-        key: the primary key.
-        types: every column that a read returns.
-        signature: the value of SIGNATURE when the shape was read.
-        refers_to_itself: it has a foreign key to its own rows.
+        columns: The name and type of each column that can be written, in order. Generated columns are excluded.
+        key: The names of the primary key's columns.
+        types: The type of every column that a read returns.
+        signature: The value of the SQL expression SIGNATURE when the columns were read. It changes when they do.
+        refers_to_itself: Whether the table has a foreign key to its own rows.
     """
 
     columns: tuple[tuple[str, str], ...]
@@ -83,7 +83,7 @@ class TableShape:
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """The column names."""
+        """The names of the columns that can be written."""
         return tuple(name for name, _ in self.columns)
 
     def type_of(self, column: str) -> str:
@@ -133,12 +133,15 @@ class UnitLocation:
 
     @property
     def is_archived(self) -> bool:
-        """Whether its rows must be restored from deep archive before they can be read."""
+        """Whether this time range must be restored from S3 Glacier Deep Archive before it can be read."""
         return self.tier is Tier.COLD and self.storage_class == StorageClass.DEEP_ARCHIVE
 
 
 class DatasetDirectory:
-    """Caches table shapes and unit locations until they are invalidated. Bound to one event loop."""
+    """Caches each table's columns and the tier of each moved time range, until they are invalidated.
+
+    It is bound to one event loop.
+    """
 
     def __init__(self, policies: Policies, hot: AsyncPostgres, ledger: AsyncPostgres) -> None:
         self.policies = policies
@@ -222,7 +225,7 @@ class DatasetDirectory:
         return shape
 
     async def shape_for_write(self, dataset: Dataset, columns: Iterable[str], seconds: float) -> TableShape | None:
-        """Return the table's shape for a write, reloading it if any of `columns` is unknown.
+        """Return the table's columns and key for a write, reloading them if any of `columns` is unknown.
 
         Return None for a MongoDB collection. Raises PermanentError for a dataset of files.
         """
@@ -262,10 +265,10 @@ class DatasetDirectory:
     async def require_complete_rows(
         self, dataset: Dataset, rows: Sequence[Mapping[str, Any]], seconds: float, *, is_retry: bool = False
     ) -> None:
-        """Reject rows with missing columns if their unit has left the hot tier, or is old enough to leave it.
+        """Reject rows with missing columns if their time range has left the hot tier, or is old enough to.
 
-        In the hot tier an upsert keeps the omitted columns. Elsewhere the new row replaces the old one entirely. Age
-        counts too, because a unit is sealed long before the ledger records its move.
+        In the hot tier, an upsert keeps the omitted columns. In other tiers, the new row replaces the old one entirely.
+        Age counts too, because a time range becomes read-only long before its move is recorded.
         """
         if not dataset.is_tiered_table:
             return
@@ -304,7 +307,7 @@ class DatasetDirectory:
         self._whole_views.pop(dataset, None)
 
     def invalidate_locations(self) -> None:
-        """Invalidate the cached unit locations."""
+        """Forget which time ranges are in which tier, so that this is read again from Tiering's metadata."""
         self._changes += 1
         self.defined = set()
         self._locations = self._position = None
@@ -330,10 +333,10 @@ class DatasetDirectory:
     async def is_range_unchanged(
         self, dataset: str, span: tuple[datetime, datetime], seen: Sequence[UnitLocation], position: int, seconds: float
     ) -> bool:
-        """Return whether the ledger shows that no rows of a time range have moved since a read began.
+        """Return whether Tiering's metadata shows that no rows in `span` have moved since a read began.
 
-        The range must still consist of the units `seen`, and no undo may have brought rows back since the audit record
-        `position`. Otherwise the cached locations are invalidated.
+        The span must still consist of the moved time ranges in `seen`, and no undo may have brought rows back since the
+        audit record `position`. Otherwise the cached locations are invalidated.
         """
         [(is_given_back, units)] = await self._ledger.fetch(
             UNITS_OF_RANGE, dataset, *span, position, seconds=seconds, subject="ledger"
@@ -344,14 +347,14 @@ class DatasetDirectory:
         return False
 
     async def locations(self, dataset: str, begin: datetime, end: datetime, seconds: float) -> list[UnitLocation]:
-        """List a dataset's units that overlap `[begin, end)` and have left the hot tier, oldest first."""
+        """List a dataset's time ranges that overlap `[begin, end)` and have left the hot tier, oldest first."""
         locations = self._locations if self._locations is not None else await self._load_locations(seconds)
         return [unit for unit in locations.get(dataset, ()) if unit.begin < end and unit.end > begin]
 
     async def definitions(self, seconds: float) -> tuple[Mapping[str, Definition], Set[str]]:
-        """Return the dataset definitions in the ledger, and the names of datasets whose definition is missing.
+        """Return the dataset definitions recorded in Tiering's metadata, and the datasets that lack one.
 
-        A dataset can have moved units but no recorded definition, for example after an upgrade.
+        A dataset can have moved data but no recorded definition, for example after an upgrade.
         """
         locations = await self._load_locations(seconds)
         return self._definitions, locations.keys() - self._definitions.keys()
@@ -393,7 +396,7 @@ def missing_key_error(dataset: Dataset, columns: Sequence[str]) -> errors.Perman
 
 
 def unit_at(locations: Sequence[UnitLocation], at: datetime) -> UnitLocation | None:
-    """Find the unit that contains a timestamp in a sorted list. None means that it is hot."""
+    """Return the moved time range in the sorted `locations` that contains `at`, or None if that time is hot."""
     index = bisect_right(locations, at, key=lambda unit: unit.begin) - 1
     return locations[index] if index >= 0 and at < locations[index].end else None
 

@@ -1,7 +1,8 @@
-"""The optional parts of the client, and the one place that imports them.
+"""Define the client's optional dependencies (extras), and import the modules that need them on demand.
 
-`tiering` installs all of them, and `tiering-client` has an extra for each (infra/client/pyproject.toml). Code that
-needs an extra's packages is in modules of its own, which the rest of the client names with `Extra.module`.
+The package `tiering` installs all of them, and `tiering-client` has an extra for each (infra/client/pyproject.toml).
+Code that needs an extra's packages is in separate modules, which the rest of the client refers to through
+`Extra.module`.
 """
 
 from __future__ import annotations

@@ -31,11 +31,11 @@ CHUNK_BYTES = 1 << 20
 
 
 def put_file(stores: Stores, dataset_name: str, name: str, source: LocalFile) -> StoredFile:
-    """Store a local file, or the rest of a stream. Storing the same bytes again changes nothing.
+    """Upload a local file, or the rest of a stream, to a dataset. Storing the same bytes again changes nothing.
 
     Raises:
-        AlreadyExists: the name has other contents, or has expired and waits for the sweep.
-        BadArgument: the dataset or the name is invalid, or the source cannot be read.
+        AlreadyExists: A file of this name has other contents, or has expired and was not deleted yet.
+        BadArgument: The dataset or the name is invalid, or the source cannot be read.
     """
     dataset = _require_files_dataset(stores, dataset_name)
     key = file_key(dataset, name)

@@ -17,13 +17,16 @@ from tiering.stores.postgres.copy_text import decode_columns
 Row = Mapping[str, Any]
 
 KEY_INPUTS = ("symbol", "market", "ts", "indicator", "user_id", "publish_time", "session_id")
-"""The columns that `affected_keys` depends on."""
+"""The columns of a written row that determine which other cache keys it invalidates (see `affected_keys`)."""
 
 LISTED_DOCUMENTS = ("news", "analysis_sessions")
 """The MongoDB datasets for which `affected_keys` returns cache keys."""
 
 PLAIN_KEY_TYPES = ("text", "varchar", "int2", "int4", "int8", "numeric", "uuid", "date", "timestamp", "timestamptz")
-"""The key types whose stored values have a single text form. `RowKeys` handles all types and all forms."""
+"""The PostgreSQL types whose stored values have only one text form, which simplifies building cache keys.
+
+`RowKeys` handles all types and all forms.
+"""
 
 _TIMES = ("ts", "publish_time")
 

@@ -47,7 +47,7 @@ class LatencyHistogram(Collector):
         self._sums: defaultdict[str, float] = defaultdict(float)
 
     def observe(self, path: str, seconds: float) -> None:
-        """Count a call."""
+        """Record the duration of one call. `path` is the kind of call, such as `warm` or `real_time`."""
         self._counts[path][bisect_left(_SECONDS, seconds)] += 1
         self._sums[path] += seconds
 
@@ -66,7 +66,10 @@ class LatencyHistogram(Collector):
 
 
 class ClientMetrics:
-    """The metrics `tiering_access_…`. Two clients in one process need separate registries or one shared Metrics."""
+    """The client's Prometheus metrics, named `tiering_access_…`.
+
+    Two clients in one process need separate registries, or must share one `ClientMetrics`.
+    """
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         self.registry = registry or CollectorRegistry()

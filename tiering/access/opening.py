@@ -46,14 +46,14 @@ async def open_access(
     Opening succeeds even if servers are down. docs/optional/client.md describes how calls then behave.
 
     Args:
-        settings: by default, read from the environment and `.env`.
-        policies: by default, read from the settings' policy file.
-        budgets: the timeout of each path.
-        registry: the Prometheus registry; by default a new one (`access.metrics.registry`).
-        drain_seconds: how long to wait for buffered writes on exit.
+        settings: The connection settings. By default, they are read from the environment and `.env`.
+        policies: The parsed policy file. By default, it is read from the file that the settings name.
+        budgets: The default timeouts for hot, warm and cold reads, and for writes.
+        registry: The Prometheus registry for the client's metrics. The default is a new one, `access.metrics.registry`.
+        drain_seconds: How long to wait on exit for buffered writes to reach their database.
 
     Raises:
-        SettingsError, PolicyError: a setting or the policy file is invalid.
+        SettingsError, PolicyError: A setting or the policy file is invalid.
     """
     access = await _create_client(settings, policies=policies, budgets=budgets, registry=registry)
     try:

@@ -109,7 +109,7 @@ class ClientParts(LoopBound):
 
     @override
     async def start(self) -> None:
-        """Connect to the cache, and start listening to the ledger. Called by `open_access`."""
+        """Connect to Redis, and listen for changes to Tiering's metadata. Called by `open_access`."""
         await asyncio.gather(self.trust.start(TRUST_SECONDS), self._connect_cache())
         self._reading.log.start()
         for market in ("CN", "HK", "US"):

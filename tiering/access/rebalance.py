@@ -16,11 +16,12 @@ from tiering.stores.redis.topology import ClusterMaster, ClusterTopology
 
 @dataclass(frozen=True, slots=True)
 class RangeGroup:
-    """Adjacent user ranges on one master (`host:port`).
+    """Consecutive user ranges (groups of users by ID hash) that are on one Redis master (`host:port`).
 
     Attributes:
-        first, last: range numbers. `tags` and `slots` belong to these two ranges.
-        keys: the number of keys in all the ranges.
+        first, last: The numbers of the first and last range. `tags` and `slots` are those two ranges' hash tags and
+        slots.
+        keys: The number of keys in all the ranges.
     """
 
     first: int
@@ -33,13 +34,13 @@ class RangeGroup:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceResult:
-    """The result of a rebalance or a dry run.
+    """The result of rebalancing user sessions over the Redis masters, or of a dry run.
 
     Attributes:
-        measure: the unit of load: "microseconds" of CPU time, or "keys" if Redis has no slot statistics.
-        loads: master → its total load.
-        finished: slots whose interrupted migration was completed.
-        keys: the number of keys moved.
+        measure: The unit of load: "microseconds" of CPU time, or "keys" if Redis has no slot statistics.
+        loads: The total load of each master, before any move.
+        finished: The hash slots whose interrupted migration was completed.
+        keys: The number of keys that were moved.
     """
 
     measure: str

@@ -62,7 +62,10 @@ class LoopThread:
         return self._loop is not None
 
     def call(self, function: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """Run a coroutine function in the caller's context, and wait for its result."""
+        """Run a coroutine function in the background thread's event loop, and wait for its result.
+
+        The function runs with the caller's context variables.
+        """
         if threading.current_thread() is self._thread:
             hint = "Inside a `load` function, call the client through `await asyncio.to_thread(…)`."
             raise errors.PermanentError(

@@ -18,8 +18,11 @@ SECONDS = 10.0
 CLOSE_SECONDS = 0.2
 
 HEAT_NAME = "access"
-"""The heat counter for reads by key. It is separate from the datasets' counters, which drive placement: a read of the
-latest price says nothing about last year's bars."""
+"""The name under which reads by cache key are counted, per symbol, in Redis.
+
+These counts are separate from the datasets' read counts, which decide when data moves between tiers: a read of the
+latest price says nothing about last year's bars.
+"""
 
 
 class Watch:

@@ -33,7 +33,10 @@ weekday that the calendar does not cover; the exchange may be trading.
 
 VOLATILE = 0.40
 LIVELY = 0.20
-"""The thresholds of annualised realised volatility for high and medium volatility."""
+"""The annualised realised volatility from which a symbol counts as medium; VOLATILE is that for high.
+
+The more volatile a symbol is, the shorter the TTL of its cache entries.
+"""
 
 VOLATILITY_SECONDS = ((VOLATILE, 60), (LIVELY, 300), (0.0, 900))
 
@@ -66,7 +69,7 @@ class TradingHours:
         return (now + self.offsets[max(index, 0)][1]).date()
 
     def phase(self, now: datetime) -> ExchangePhase:
-        """Return the exchange's state."""
+        """Return whether the exchange is trading, after hours or closed at `now`, or that this is unknown."""
         index = bisect_right(self.opens, now) - 1
         if index >= 0 and now < self.closes[index]:
             return ExchangePhase.TRADING
@@ -105,9 +108,10 @@ class TradingHours:
 
 
 def session_seconds(sessions: TradingHours, now: datetime) -> float:
-    """Choose a TTL by the exchange's state.
+    """Return a cache TTL in seconds, according to whether the exchange is trading, after hours or closed.
 
-    The TTL ends soon after the next opening. Otherwise a value stored just before it would be served for half an hour.
+    The TTL ends soon after the next opening. Otherwise a value that was stored just before the opening would be served
+    for half an hour.
     """
     phase = sessions.phase(now)
     seconds = float(PHASE_SECONDS[phase])

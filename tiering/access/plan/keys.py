@@ -24,18 +24,18 @@ _DAY = 86400
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of key: its pattern and TTL rules.
+    """A kind of cache key, such as quotes or sessions: its pattern and the rules for its TTL.
 
     Attributes:
-        name: unique; also the metrics label.
-        pattern: the parts in braces, in the order that `key` takes them.
-        seconds: the maximum TTL.
-        by_session, by_volatility: trading hours, or the symbol's volatility, shorten the TTL (freshness.py).
-        stale_seconds: how long an expired entry may still be served while it is refreshed.
-        missing_seconds: how long the absence of a value is cached.
-        source: the loader that handles a miss (read/sources.py); empty if the caller supplies one.
-        by_user: the only part is a user ID, and the key has the hash tag of the user's range.
-        is_sole: Redis holds the only copy (read/sessions.py).
+        name: The kind's unique name, which is also its label in metrics.
+        pattern: The key's text, with its parts in braces, in the order in which `key` takes them.
+        seconds: The maximum TTL.
+        by_session, by_volatility: Whether trading hours, or the symbol's volatility, shorten the TTL (freshness.py).
+        stale_seconds: How long an expired entry may still be served while it is refreshed.
+        missing_seconds: How long the absence of a value is cached.
+        source: The name of the loader that handles a miss (read/sources.py). It is empty if the caller supplies one.
+        by_user: Whether the key's only part is a user ID. Such a key has a hash tag that depends on the user.
+        is_sole: Whether Redis holds the only copy of the value, as for a session (read/sessions.py).
     """
 
     name: str

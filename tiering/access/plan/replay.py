@@ -34,9 +34,10 @@ class WriteOrigin:
     """The state at the time a row was written to the journal, used to detect conflicts during a replay.
 
     Attributes:
-        written_at: in seconds since 1970, on this host's clock.
-        flushed: the journal's last record that was in the database by then.
-        version: None if the database did not respond, or an earlier release wrote the record.
+        written_at: The Unix time of the write, by this host's clock.
+        flushed: The number of the journal's last record that had reached the database by then.
+        version: The version that the row had in the database. It is None if the database did not respond, or if an
+            earlier release wrote the record.
     """
 
     written_at: float
@@ -57,7 +58,7 @@ class PastErasure:
 class PastRemoval:
     """A past move or delete that removed rows from the time range `[begin, end)`.
 
-    `trash`, if not empty, says where the deleted rows are kept.
+    `trash`, if not empty, says where the deleted rows are kept for undo.
     """
 
     at: float

@@ -17,7 +17,7 @@ from tiering.model.watched import Series
 STREAM = "tiering:calls"
 FIELD = "report"
 LENGTH_MAX = 20_000
-"""The stream holds five minutes of reports from 600 clients."""
+"""The maximum length of the Redis stream of client reports. It holds five minutes of reports from 600 clients."""
 
 RATE_SECONDS = 60
 SHARE_SECONDS = 300
@@ -31,19 +31,20 @@ QUERIES_MIN = 20
 With fewer queries the percentile is the maximum, so a single slow query would fire an alert.
 """
 DATABASE = "database"
-"""The name prefix of database latencies. Other names are call paths."""
+"""The prefix that marks database query latencies in a client report. Other latencies are of client calls."""
 
 COUNT_MAX = 10**12
 
 
 @dataclass(frozen=True, slots=True)
 class ClientReport:
-    """One client's activity since its last report.
+    """One client's activity since its last report to the monitor.
 
     Attributes:
-        reads: outcome → count, as in `tiering_access_reads`.
-        errors: path → calls that failed with a transient error.
-        times: path, or DATABASE and a name → latency histogram (histogram.py).
+        reads: The number of reads by key for each outcome, as in the metric `tiering_access_reads`.
+        errors: For each kind of call, such as `warm` or `real_time`, the number that failed with a transient error.
+        times: A latency histogram (histogram.py) for each kind of call, and for each database. The names of databases
+            start with DATABASE.
     """
 
     reads: Mapping[str, int] = field(default_factory=dict)

@@ -36,7 +36,7 @@ _SHARED_PART = "\\*"
 
 
 def format_key_part(value: Any) -> str:
-    """Format a value as PostgreSQL returns it, with the separator escaped."""
+    """Format a primary key value, as returned by PostgreSQL, for use in a cache key. `|` is escaped."""
     if isinstance(value, datetime):
         return str(value.astimezone(UTC) if value.tzinfo else value)
     if isinstance(value, Decimal):
@@ -107,12 +107,14 @@ The function converts a value, or its COPY text, to a canonical form.
 
 @dataclass(frozen=True, slots=True)
 class KeyColumn:
-    """A column of a primary key.
+    """A primary key column, with what is needed to turn its values into parts of a cache key.
 
     Attributes:
-        base: its type without domain and modifier. An enum counts as text. Empty if its equality is not its type's.
-        modifiers: the length, or the precision and scale.
-        is_domain: `encode_rows` passes any text for it, and not only the spelling of its keys.
+        base: The column's type without its domain and modifier. An enum counts as text. It is empty if only PostgreSQL
+            can compare the values, as under a nondeterministic collation.
+        modifiers: The type's length, or its precision and scale.
+        is_domain: Whether the type is a domain. `encode_rows` may then write a value in any spelling, and not only in
+            the one that cache keys use.
     """
 
     name: str
@@ -143,7 +145,10 @@ class KeyColumn:
             return None
 
     def written_parts(self, texts: Sequence[str | None]) -> Sequence[str | None]:
-        """Apply `written_part` to a column in COPY text format. A NULL is never stored, so any part will do."""
+        """Return the cache key part of each value in a column in COPY text format; see `written_part`.
+
+        A row with a NULL key is never stored, so its part does not matter.
+        """
         is_encoded_one_way = self.base in ("text", *_INTEGERS, _INSTANT) and not self.modifiers and not self.is_domain
         if is_encoded_one_way and all(texts):
             all_text = "".join(filter(None, texts))
@@ -185,7 +190,7 @@ class RowKeys:
         return self._join([column.written_part(row.get(column.name)) for column in self.columns])
 
     def written_texts(self, columns: Mapping[str, Sequence[str | None]]) -> list[str] | None:
-        """Apply `written_key` to columns in COPY text format. None if any row's key is unknown."""
+        """Return the cache keys that writing rows in COPY text format invalidates; None if any is unknown."""
         parts: list[Any] = [column.written_parts(columns.get(column.name, [None])) for column in self.columns]
         if any(None in column for column in parts):
             return None

@@ -27,7 +27,7 @@ TOLERANCE = 0.1
 
 @cache
 def hash_tags() -> tuple[str, ...]:
-    """Return each range's hash tag: the first three-character string that hashes into the range's slots."""
+    """Return the Redis hash tag of each user range: the first three-character string that hashes into its slots."""
     by_range: dict[int, str] = {}
     for characters in product(digits + ascii_lowercase, repeat=3):
         tag = "".join(characters)
@@ -38,7 +38,7 @@ def hash_tags() -> tuple[str, ...]:
 
 
 def range_of(user: str) -> int:
-    """Return the number of a user's range."""
+    """Return which of the RANGES user ranges a user belongs to, by the hash of the user's ID."""
     return crc32(user.encode()) * RANGES >> 32
 
 

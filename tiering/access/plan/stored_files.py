@@ -14,12 +14,12 @@ KEY_BYTES_MAX = 1024
 
 @dataclass(frozen=True, slots=True)
 class StoredFile:
-    """A model, chart, report or other file.
+    """A model, chart, report or other file that is stored in a dataset of files.
 
     Attributes:
-        name: its key without the dataset's prefix.
-        created_at: when it was stored; its age counts from then.
-        tier: "expired" if it only waits for the sweep.
+        name: The file's S3 key without the dataset's prefix.
+        created_at: When the file was stored. Its age counts from then.
+        tier: The file's tier. It is "expired" if the file only waits to be deleted by the cleanup job.
     """
 
     dataset: str

@@ -58,7 +58,7 @@ def sentiment_by_hour(rows: Iterable[Mapping[str, Any]]) -> list[SentimentHour]:
 def price_by_hour(
     bars: Iterable[Mapping[str, Any]], scores: Sequence[SentimentHour], lag: timedelta = timedelta()
 ) -> list[PriceHour]:
-    """Join a symbol's bars, given oldest first, with the sentiment of `lag` earlier."""
+    """Return a symbol's hourly closing prices, each with the sentiment of `lag` earlier. `bars` are oldest first."""
     closes = {hour_of(bar["ts"]): bar["close"] for bar in bars if bar["close"] is not None}
     sentiment_by_time = {score_hour.hour + lag: score_hour for score_hour in scores}
     hours: list[PriceHour] = []

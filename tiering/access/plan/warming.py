@@ -36,8 +36,9 @@ class WarmingLoad:
     """The kinds of cache keys that a warming mode loads, and for which symbols and days.
 
     Attributes:
-        is_active_only: only symbols with positions, alerts or reads; otherwise also those on watchlists.
-        days: for kinds with a date: 0 is today, -1 the previous trading day.
+        is_active_only: Whether only symbols with positions, alerts or reads are loaded. Otherwise symbols on watchlists
+            are loaded too.
+        days: The days to load for keys that contain a date, where 0 is today and -1 is the previous trading day.
     """
 
     kinds: tuple[str, ...]
@@ -126,10 +127,10 @@ class MarketInterest:
     """How much a market's symbols are read, watched and held, as input for planning cache warming.
 
     Attributes:
-        reads: symbol → accesses per day (stores/redis/heat.py).
-        watchers: symbol → watchlists that contain it.
-        holders: symbol → users with a position or a price alert.
-        users: user → actions per day.
+        reads: The number of reads per day of each symbol (stores/redis/heat.py).
+        watchers: The number of watchlists that contain each symbol.
+        holders: The number of users with a position or a price alert in each symbol.
+        users: The number of actions per day of each user.
     """
 
     reads: Mapping[str, float] = field(default_factory=dict)
@@ -205,11 +206,11 @@ def _parts_after_symbol(
 
 @dataclass(frozen=True, slots=True)
 class WarmingCandidate:
-    """A key that could be loaded now.
+    """A cache key that cache warming could load now.
 
     Attributes:
-        probability: of a read within its TTL.
-        size_bytes: the size of the existing entry; 0 if there is none.
+        probability: The probability that the key is read before its TTL ends.
+        size_bytes: The size of the key's existing cache entry, or 0 if there is none.
     """
 
     key: str
@@ -230,8 +231,8 @@ class WarmingChoice:
     """The decision whether to load a candidate key into the cache.
 
     Attributes:
-        size_bytes: measured or estimated.
-        left_out: why it is skipped; empty if it is loaded.
+        size_bytes: The measured or estimated size of the key's cache entry.
+        left_out: The reason why the key is skipped. It is empty if the key is loaded.
     """
 
     candidate: WarmingCandidate

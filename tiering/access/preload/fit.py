@@ -27,14 +27,17 @@ from tiering.access.preload.plan.model import (
 from tiering.model.text import plural
 
 Lives = Callable[[date, int], Ints]
-"""Given a day and a ten-minute slot, returns each key's TTL, in slots, if it is loaded at the slot's start."""
+"""A function that returns each cache key's TTL if it were loaded on a given day, in a given ten-minute slot.
+
+The TTLs are in ten-minute slots.
+"""
 
 LEARNING_DAYS = 5
 """The number of initial trading days that are used only to initialize the features."""
 
 HELD_OUT_DAYS = 2
 DAYS_MIN = LEARNING_DAYS + 2 + 1 + HELD_OUT_DAYS
-"""The days needed to initialize, train, calibrate and evaluate."""
+"""The fewest trading days of logged reads needed to initialize, train, calibrate and evaluate a model."""
 
 ROWS_MAX = 800_000
 """The limit on (key, slot) rows. About half of them pass `may_be_read` and are used for training."""
@@ -45,7 +48,7 @@ DEPTH = 8
 
 
 class NothingToLearn(errors.PermanentError):
-    """The read log is too short, or has nothing predictable."""
+    """The log of cache reads is too short to train a preload model, or shows no predictable pattern."""
 
 
 def replay_day(habits: ReadHabits, day: DayReads, lives: Lives, slots: Sequence[int]) -> Iterator[tuple[Floats, Flags]]:

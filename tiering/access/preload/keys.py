@@ -63,7 +63,7 @@ def key_of(habit: str, day: date, previous_day: date) -> str:
 
 
 def symbol_of(habit: str) -> str:
-    """Return a habit's symbol, or the market of a summary."""
+    """Return the symbol in a date-independent cache key name, or the market if it is a summary key."""
     return habit.split(":", 2)[1]
 
 
@@ -92,7 +92,7 @@ class SlotTtls:
         return distinct, np.array([indexes[group] for group in groups], np.int64)
 
     def __call__(self, day: date, slot: int) -> Ints:
-        """Return each habit's TTL in slots; 0 if it is under half a slot, as for a quote."""
+        """Return each key's TTL in ten-minute slots; 0 if it is under half a slot, as for a quote."""
         distinct, indexes = self._groups
         if (day, slot) not in self._known:
             sessions = trading_hours_for(self.market, day)

@@ -1,20 +1,22 @@
-"""Predictive preloading: train a model on the read log, and predict the next reads for cache warming.
+"""Train a model on the log of cache reads, and use it to predict which keys cache warming should load.
 
-Each nightly run stores a manifest, the habits after the last complete day, and the model if it is good enough. The
-newest manifest is in effect. All objects are write-once arrays or JSON; nothing is ever unpickled.
+Each nightly run stores a manifest, the read statistics (habits) as of the last complete day, and the model if it is
+good enough. The newest manifest is in effect. All objects are write-once arrays or JSON.
 
-A log of reads is personal data, a pickled model can execute code, and a model can be worse than none. Readers are
-therefore random numbers, so an erasure deletes one key and rewrites no log. The trees are stored as arrays and
-evaluated with NumPy, and a model must beat frequency and recency. The trees come from scikit-learn's private
-`_predictors`, so its version is pinned and a test compares the predictions.
+The design addresses three risks. A log of reads is personal data, so readers are logged as random numbers, and an
+erasure deletes one Redis key without rewriting the log. A pickled model can execute code, so the trees are stored as
+arrays and evaluated with NumPy, and nothing is ever unpickled. A model can be worse than none, so it must beat choosing
+keys by frequency and by recency.
+
+The trees come from scikit-learn's private `_predictors`, so its version is pinned and a test compares the predictions.
 
 Rejected alternatives:
-
-- Signed pickle or joblib files: the signing key would allow code execution.
-- ONNX: two large dependencies to replace 30 lines.
-- Hashed user IDs: anyone who has the ID can find the person.
-- Logging directly to S3 from applications: one object per minute and process, and boto3 beside every event loop.
-- A neural sequence model: it needs more days of history than a trading desk has before it helps.
+- Signed pickle or joblib files. Anyone with the signing key could execute code.
+- ONNX. It adds two large dependencies to replace 30 lines.
+- Hashed user IDs. Anyone who has the ID can find the person.
+- Logging directly to S3 from applications. That means one object per minute and process, and boto3 beside every event
+  loop.
+- A neural sequence model. It needs more days of history than a trading desk has before it helps.
 """
 
 from __future__ import annotations
@@ -65,21 +67,25 @@ HISTORY = timedelta(days=42)
 HABITS_MAX = 20_000
 READERS_MAX = 250
 MODEL_BYTES_MAX = 128 << 20
-"""The habits of HABITS_MAX keys and READERS_MAX readers take 87 MB, or 4.3 kB per key."""
+"""The size limit for a stored preload model or its read statistics.
+
+The statistics of HABITS_MAX keys and READERS_MAX readers take 87 MB, or 4.3 kB per key.
+"""
 _HINT = "To create a new model for preloading the cache, run `tiering preload train`."
 Arrays = Mapping[str, NDArray[Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class TrainingResult:
-    """The result of a training run, stored as its manifest.
+    """The result of training the preload model, which is stored on S3 as the run's manifest.
 
     Attributes:
-        days: the number of complete days with reads.
-        refusal: why the new model was not deployed; empty if it was.
-        scores: on the held-out days; None if there was too little data to train.
-        model, habits: the object keys in effect, or empty. The model may be from an earlier run.
-        until: the first day that the habits do not include.
+        days: The number of complete days with logged reads.
+        refusal: The reason why the new model was not deployed. It is empty if the model was deployed.
+        scores: The model's precision on the held-out days, or None if there was too little data to train.
+        model, habits: The S3 keys of the model and of the read statistics that are in effect, or empty. The model may
+        be from an earlier run.
+        until: The first day that the read statistics do not include.
     """
 
     now: datetime
@@ -218,7 +224,7 @@ def _parse_array(data: bytes) -> NDArray[Any]:
 
 
 def latest_training(stores: Stores) -> TrainingResult | None:
-    """Return the newest manifest; None if no training has run. Raises CorruptCopy if it is malformed."""
+    """Return the result of the latest training run, or None. Raises CorruptCopy if its manifest is malformed."""
     keys = [stat.key for stat in stores.objects.list(f"{PREFIX}manifest-")]
     if not keys:
         return None
@@ -285,7 +291,7 @@ def predict_reads(stores: Stores, now: datetime, *, least: float = PROBABILITY_M
 def _replay_recent_reads(
     stores: Stores, training: TrainingResult, habits: ReadHabits, index: HabitIndex, now: datetime, slot: int
 ) -> None:
-    """Update the habits with the reads since training, up to the start of `slot`."""
+    """Update the read statistics in `habits` with the reads since training, up to the start of `slot`."""
     try:
         preload_reads.collect_reads(stores)
     except errors.StoreUnavailable as exc:

@@ -1,7 +1,7 @@
-"""The stored read log: collect it from the Redis stream into Parquet objects, and load it back by day.
+"""Move the log of cache reads from its Redis stream into Parquet files on S3, and load it back by day.
 
-An object is write-once and named after its first entry, so repeated or concurrent collection stores each entry once.
-The sweep expires old objects. The log contains no user IDs (stores/redis/reads.py).
+Each file is write-once and named after its first entry, so repeated or concurrent runs store each entry once. The
+cleanup job deletes old files. The log contains no user IDs (stores/redis/reads.py).
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ log = logging.getLogger(__name__)
 PREFIX = reads.LOG_PREFIX
 LOG_BYTES_MAX = 64 << 20
 ROWS_MAX = 8_000_000
-"""The limits of one object, which holds up to 1,000 stream entries of typically 3 kB."""
+"""The maximum number of rows in one file of the read log; LOG_BYTES_MAX limits its size.
+
+A file holds up to 1,000 stream entries of typically 3 kB.
+"""
 _LAST = b"last entry"
 
 
@@ -49,10 +52,10 @@ class DayOfReads:
 
 
 def collect_reads(stores: Stores) -> int:
-    """Move the stream's entries to the object store, and return their number.
+    """Move the logged cache reads from the Redis stream to S3, and return the number of stream entries.
 
     Raises:
-        StoreUnavailable: Redis or the object store does not respond. Nothing is lost; the next run resumes.
+        StoreUnavailable: Redis or S3 does not respond. Nothing is lost, and the next run resumes.
     """
     count = 0
     while entries := reads.pending_entries(stores.heat):
@@ -194,7 +197,7 @@ def make_index(market: str, days: Sequence[DayOfReads], habits_max: int, readers
 
 
 def _habit_names(market: str, day: DayOfReads) -> list[str | None]:
-    """Return each key's habit on that day."""
+    """Return the date-independent name of each cache key in a day's reads, or None if it has no such name."""
     previous_day = day_before(trading_hours_for(market, day.day), day.day)
     return [habit_of(text, day.day, previous_day) for text in day.keys]
 

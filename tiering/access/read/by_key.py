@@ -51,19 +51,26 @@ from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.fair_timeout import FairTimeout
 
 Load = Callable[[], Awaitable[Any]]
-"""Queries the database, and returns None if there is no value."""
+"""An async function that loads a value from the database, and returns None if there is no value."""
 
 LEASE_MS = 60_000
 LEASE_OLD_MS = 5000
-"""A lease's TTL, which outlasts any load even in a stalled process, and the age at which it may be taken over."""
+"""The age at which another reader may take over the lease to fill a cache key.
+
+The lease's own TTL, LEASE_MS, is long enough to outlast any load, even in a stalled process.
+"""
 
 LEASE_SHARE = 0.25
 LEASE_SECONDS_MAX = 1.0
-"""Limits on the part of its budget that a caller waits for a lease. Without a lease, its result is not cached."""
+"""The longest wait for Redis to grant the lease to fill a cache key.
+
+The wait is also limited to the fraction LEASE_SHARE of the caller's timeout. Without a lease, the loaded value is not
+cached.
+"""
 
 CLAIM_SECONDS = 5.0
 LEASE_WAIT_SECONDS = 0.05
-"""How long to wait for another process's fill before querying the database."""
+"""How long a reader waits for another process to fill a cache key, before it queries the database itself."""
 
 CLOSE_SECONDS = 0.5
 HIT_SAMPLE = 64
@@ -72,7 +79,7 @@ ATTEMPTS_MAX = 4
 
 @dataclass(frozen=True, slots=True)
 class Budgets:
-    """The timeout in seconds of each path, after which a call raises TimedOut."""
+    """The default timeouts in seconds for hot, warm and cold reads and for writes. Calls then raise TimedOut."""
 
     hot: float = 0.1
     warm: float = 1.0
@@ -82,12 +89,13 @@ class Budgets:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A value and its origin.
+    """A value that was read by cache key, and where it came from.
 
     Attributes:
-        value: None if there is no value.
-        source: "cache", "stale" (past its TTL and being refreshed) or "database".
-        is_confirmed: False if the database was unreachable and could not confirm that the cache is valid.
+        value: The value, or None if there is none.
+        source: "cache", "stale" (from the cache, but past its TTL and being refreshed) or "database".
+        is_confirmed: Whether the value is known to be current. It is False if the database was unreachable, and so
+            could not confirm that the cache is valid.
     """
 
     value: Any
@@ -221,7 +229,7 @@ class KeyReader:
             self._metrics.hit_seconds.observe(time.monotonic() - began)
 
     async def _read_cache(self, key: Key, now: float, budget: float | None) -> CacheEntry | None:
-        """Read a cache entry; None if the cache is not trusted."""
+        """Read a key's entry from Redis; return None if the cache may have missed writes and is not trusted."""
         if not self._trust.allows(now):
             return None
         try:
@@ -232,8 +240,8 @@ class KeyReader:
     def _unanswered(self, problem: errors.StoreUnavailable, budget: float | None) -> CacheEntry | None:
         """Return the cache entry to assume after a Redis GET has failed.
 
-        Return None if the timeout leaves time to ask Redis for a lease. Otherwise return a FENCE entry, which makes the
-        read bypass the cache.
+        Return None if the timeout leaves time to ask Redis for the lease to fill the key. Otherwise return a FENCE
+        entry, which normally marks a write in progress and makes the read bypass the cache.
         """
         if (budget or self._budgets.hot) * LEASE_SHARE > CALL_SECONDS:
             return None
@@ -371,7 +379,8 @@ class KeyReader:
     ) -> CacheEntry | None:
         """Try to acquire the lease to fill a cache key. Return None on success.
 
-        Otherwise return the key's current entry, which is a value, a writer's fence or another reader's lease.
+        Otherwise return the key's current entry, which is a value, a marker for a write in progress (a fence), or
+        another reader's lease.
         """
         deadline = time.monotonic() + LEASE_WAIT_SECONDS
         wait = 0.001
@@ -389,9 +398,10 @@ class KeyReader:
             wait = min(wait * 2, 0.01)
 
     async def _fill_entry(self, key: Key, expected: bytes, value: LoadedValue, lease_stamp: bytes) -> bool:
-        """Cache a loaded value if the key still holds `expected`.
+        """Cache a loaded value if the key still holds `expected`, and return whether that was the case.
 
-        The value is discarded if the Redis server or the cache epoch has changed since `lease_stamp` was taken.
+        The value is discarded if the Redis server has changed, or the whole cache was invalidated, since `lease_stamp`
+        was taken.
         """
         payload = value.payload
         seconds = self.lifetime(key) if payload else float(key.kind.missing_seconds)
@@ -413,7 +423,10 @@ class KeyReader:
         )
 
     async def _refresh(self, key: Key, load: Load, entry: CacheEntry, seconds: float | None = None) -> None:
-        """Claim an entry, reload its value, and store it unless it was written in the meantime."""
+        """Reload a cached value from the database, and store it unless the key was written in the meantime.
+
+        The entry is claimed first, so that only one process refreshes it.
+        """
         until = max(entry.fresh_until, time.time() + CLAIM_SECONDS)
         header = await self._cache.claim(key.text, entry.header, lambda stamp: pack_header(VALUE, stamp, until))
         if header is not None:

@@ -30,11 +30,11 @@ else:
 
 
 _DESCRIPTION = b"tiering"
-"""The key of a stored result's metadata: its dataset, and its columns with their types."""
+"""The key in a cold read result's Arrow metadata under which its dataset, columns and types are stored."""
 
 
 class ColdReader:
-    """Reads time ranges from all tiers, including the lake. Bound to one event loop."""
+    """Reads time ranges from all tiers, including the Parquet files on S3. Bound to one event loop."""
 
     def __init__(
         self,

@@ -29,7 +29,7 @@ _DECLARED: dict[Kind, tuple[pa.DataType, tuple[type, ...]]] = {
     Kind.TIMESTAMPTZ: (_TIME, (datetime,)),
     Kind.BYTES: (pa.binary(), (bytes,)),
 }
-"""The Arrow type of each declared type, and the Python types that are converted to it."""
+"""For each field type that the policy can declare, its Arrow type and the Python types converted to it."""
 
 _SCALARS = (str, bool, int, float, datetime, Decimal, bytes)
 

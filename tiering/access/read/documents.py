@@ -1,7 +1,7 @@
-"""Read a range of a collection from all tiers. For each `_id`, hot wins over warm, and warm over cold.
+"""Read a time range of a MongoDB collection from all tiers. For each `_id`, hot wins over warm over cold.
 
-The tiers are read in that order, and the read starts again if the ledger's units changed meanwhile. MongoDB evaluates
-the filter in every tier: the lake's documents are sent to it.
+The tiers are read in that order, and the read starts again if data has moved between tiers in the meantime. MongoDB
+evaluates the filter for every tier: documents from the Parquet files are sent to it for that.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 IDS_AT_ONCE = 20_000
 BYTES_AT_ONCE = 4 << 20
-"""Keep a MongoDB command below its 16 MiB limit."""
+"""The most document bytes that are sent in one MongoDB command, to stay below its 16 MiB limit."""
 
 LATE_IDS_MAX = 1000
 """The maximum number of `_id`s that a read fetches per query when looking for conflicts.
@@ -77,13 +77,14 @@ def documents_where(dataset: Dataset, request: RangeQuery) -> dict[str, Any]:
 
 @dataclass
 class _DocumentRead:
-    """One attempt to read a range.
+    """The state of one attempt to read a time range of a MongoDB collection.
 
     Attributes:
-        found: the matching documents by the sort key of their `_id`.
-        replaced: the `_id`s of matching documents that have a hot version which was not found.
-        corrected: the `_id`s of hot documents that hide, or may hide, a moved one in the range, by their sort key.
-        collation: the hot collection's default, which the other tiers lack.
+        found: The matching documents, by the sort key of their `_id`.
+        replaced: The `_id`s of matching warm or cold documents that have a newer hot version which this read has not
+            found.
+        corrected: The `_id`s of hot documents that hide, or may hide, a moved document in the range, by their sort key.
+        collation: The hot collection's default collation, which the other tiers do not have.
     """
 
     dataset: Dataset
@@ -126,9 +127,10 @@ class DocumentReader:
         """Return the matching documents in order, with at least the requested fields.
 
         Raises:
-            NotFound: a unit in the range is cold, and `may_be_cold` is false.
-            InDeepArchive: a unit must be restored first. Its restore was requested.
-            TimedOut, StoreUnavailable: a store does not respond.
+            NotFound: Part of the time range is in the cold tier, and `may_be_cold` is false.
+            InDeepArchive: Some documents must first be restored from S3 Glacier Deep Archive. The restore was
+                requested.
+            TimedOut, StoreUnavailable: A database or S3 does not respond.
         """
         span = request.begin, request.end
         for _ in range(ATTEMPTS_MAX):
@@ -159,7 +161,8 @@ class DocumentReader:
     async def _count_conflicts(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> int:
         """Count the conflicts between hot and moved versions of documents, for the read's warning.
 
-        Use the count recorded in the ledger if it is nonzero. Otherwise check the documents that this read found.
+        Use the count from the collection's last check if it is nonzero. Otherwise check the documents that this read
+        found.
         """
         if count := await self._directory.conflict_count(read.dataset.name, read.seconds):
             return count
@@ -175,7 +178,7 @@ class DocumentReader:
         return count
 
     async def _add_late_ids(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
-        """Add the `_id`s of late and undated hot documents to the candidates for conflicts.
+        """Add hot documents that have no time, or a time in a moved range, to the candidates for conflicts.
 
         A filter might match the combination of such a document and its moved version, but neither version alone.
         """
@@ -249,7 +252,7 @@ class DocumentReader:
         return [doc for doc in documents if sort_key(doc["_id"]) not in newer_ids] if newer_ids else list(documents)
 
     async def _drop_if_in_warm(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
-        """Drop the documents that have a warm version in any unit of the ledger."""
+        """Drop the documents that have a version in the warm collection, in any time range that was moved."""
         versions = await self._find_versions(read, Tier.WARM, documents)
         if not versions:
             return list(documents)
@@ -258,7 +261,7 @@ class DocumentReader:
         return [doc for doc in documents if sort_key(doc["_id"]) not in newer_ids]
 
     def _add_cold(self, read: _DocumentRead, stores: Stores, wait: Wait) -> None:
-        """Add the lake's matching documents, batch by batch. Runs in a thread."""
+        """Add the matching documents from the Parquet files on S3, batch by batch. Runs in a thread."""
         dataset = read.dataset
         request = read.request
         texts = {} if read.collation else _declared_texts(dataset, request)
@@ -284,9 +287,9 @@ def _count_open_conflicts(stores: Stores, read: _DocumentRead) -> int:
 
 
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:
-    """Return the filters that can be evaluated on the lake's declared text columns, as column → values.
+    """Return the filters that can be evaluated on the Parquet files' text columns, as values by column.
 
-    Filters with values that look like an ObjectId are excluded, because the lake stores ObjectIds as hexadecimal text.
+    Filters with values that look like an ObjectId are excluded, because the files store ObjectIds as hexadecimal text.
     """
     names = {field.path: field.name for field in dataset.fields if field.kind is Kind.TEXT}
     texts = {}

@@ -36,7 +36,7 @@ else:
 
 
 ColdRead = Callable[[RangeQuery], Awaitable["pa.Table"]]
-"""Reads one step of a range from all tiers, as stored values."""
+"""A function that reads one part of a time range from all tiers, as an Arrow table of the stored values."""
 
 
 class RangeSource(Protocol):
@@ -48,10 +48,10 @@ class RangeSource(Protocol):
     async def read_warm(
         self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float, route: ReadRoute
     ) -> Any:
-        """Read a part from the hot and warm tiers. Raises NotFound if a unit has become cold."""
+        """Read part of a time range from the hot and warm tiers. Raises NotFound if some of it has become cold."""
 
     async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
-        """Prepare a read that includes the lake.
+        """Prepare a read that includes the cold tier's Parquet files on S3.
 
         Return a function that reads one step of the range, and the `columns` value to pass to `decode` or `present`.
         """

@@ -10,13 +10,13 @@ from tiering.access.codec import decode, encode_exactly
 
 
 class LoadedValue:
-    """A value loaded from its source, encoded for the cache.
+    """A value that was loaded after a cache miss, encoded for the cache.
 
     Copies are decoded from the encoded payload, so they equal what a later cache hit returns.
 
     Attributes:
-        payload: empty for None, and None if the value cannot be cached.
-        problem: why it cannot be cached.
+        payload: The encoded value. It is empty if the value is None, and None if the value cannot be cached.
+        problem: The reason why the value cannot be cached, if any.
     """
 
     __slots__ = ("_uncached", "payload", "problem")

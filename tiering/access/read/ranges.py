@@ -15,7 +15,7 @@ from tiering.access.directory import UnitLocation
 from tiering.model import Tier
 
 ATTEMPTS_MAX = 4
-"""How often a range is read before giving up. A read fails only if one of its units changes during every attempt."""
+"""How often a time range is read before giving up. An attempt fails if its data moves during the read."""
 
 GROWTH = 4
 """The factor by which the amount read grows from one step of a query to the next."""
@@ -26,10 +26,10 @@ class RangeQuery:
     """A query for a dataset's rows in `[begin, end)`, ordered by time and then by key.
 
     Attributes:
-        where: (column, accepted values) pairs.
-        columns: empty for all.
-        newest_first: reverses the whole order.
-        limit: the maximum number of rows, applied after sorting; 0 for no limit.
+        where: The filters, as (column, accepted values) pairs.
+        columns: The columns to return, or empty for all columns.
+        newest_first: Whether the whole order is reversed.
+        limit: The maximum number of rows, applied after sorting, or 0 for no limit.
     """
 
     dataset: str
@@ -89,22 +89,23 @@ def make_range(
 
 @dataclass(frozen=True, slots=True)
 class RangePart:
-    """A part of a range, with the units in it that have left the hot tier."""
+    """A part of a range query, with the time ranges (`units`) in that part that have left the hot tier."""
 
     request: RangeQuery
     units: Sequence[UnitLocation]
 
     @property
     def is_cold(self) -> bool:
-        """Whether it reads the lake."""
+        """Whether this part of the query has to read Parquet files from the cold tier."""
         return any(unit.tier is Tier.COLD for unit in self.units)
 
 
 def split_range(request: RangeQuery, locations: Sequence[UnitLocation]) -> Iterator[RangePart]:
-    """Split a query with a limit into consecutive ranges, in reading order. Without a limit, there is one step.
+    """Split a query with a limit into consecutive parts, in reading order. Without a limit, there is one part.
 
-    A step has units of one tier and storage class, and ends where the next unit starts. The rows before a cold unit
-    are therefore read without the lake, and those before a unit in deep archive without a restore.
+    The moved time ranges in one part have the same tier, and are either all in deep archive or all outside it. So rows
+    that come before cold data are read without S3, and rows that come before data in deep archive are read without a
+    restore.
     """
     if not request.limit:
         yield RangePart(request, locations)

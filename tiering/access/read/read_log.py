@@ -1,7 +1,8 @@
-"""Log reads for the preload model: counted in memory, sent to Redis once a minute, and dropped if Redis is down.
+"""Log cache reads for the preload model. They are counted in memory, and sent to Redis once a minute.
 
-Counting a read never raises, blocks or uses the network. Only reads that return a value are counted, and only for kinds
-that identify no person. A reader is a random number that only Redis can link to a user, for at most READER.seconds.
+Counting a read never raises, blocks or uses the network, and the counts are dropped if Redis is down. Only reads that
+return a value are counted, and only for kinds of keys that identify no person. Each reader is logged as a random number
+that only Redis can link to a user, for at most READER.seconds.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def reading_as(user_id: str | None) -> Iterator[None]:
 
 
 class ReadLog:
-    """One client's reads in the current minute. Bound to one event loop."""
+    """Counts one client's cache reads in the current minute, for the preload model. Bound to one event loop."""
 
     def __init__(self, cache: CacheClient) -> None:
         self._cache = cache

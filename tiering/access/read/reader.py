@@ -41,12 +41,19 @@ else:
 log = logging.getLogger(__name__)
 
 Lake = Literal["ticket", "direct", "never"]
-"""How to read cold units. A ticket is shared by identical reads and waits for a restore from deep archive. A direct
-read, whose result is cached, must not join a read that started before a write, and requests no restore."""
+"""How a read gets rows from the cold tier: "ticket", "direct" or "never".
+
+"ticket" uses a background read, which identical reads share and which waits for a restore from deep archive. "direct"
+is for results that will be cached: such a read must not join one that started before a write, and it requests no
+restore.
+"""
 
 
 class RangeReader:
-    """Reads ranges from any tier. Bound to one event loop. `postgres` and `mongo` are the hot and the warm store."""
+    """Reads time ranges from any tier. Bound to one event loop.
+
+    `postgres` and `mongo` are each a pair of the hot and the warm database.
+    """
 
     def __init__(
         self,
@@ -77,8 +84,8 @@ class RangeReader:
         """Read a time range as dicts or an Arrow table, stopping early once the query's limit is reached.
 
         Raises:
-            NotFound: the answer needs a cold unit, and `lake` is "never".
-            InDeepArchive: the answer needs a unit in deep archive.
+            NotFound: The result needs rows from the cold tier, and `lake` is "never".
+            InDeepArchive: The result needs rows that are in S3 Glacier Deep Archive.
         """
         dataset = self._directory.readable_dataset(request.dataset)
         seconds = _choose_timeout(budget, self._budgets.warm, lake)

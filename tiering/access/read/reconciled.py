@@ -49,9 +49,10 @@ _SUBJECT = "high-water marks"
 
 
 class ReconciliationCheck:
-    """Checks before a read that the stores and the policy agree with the ledger. Bound to one event loop.
+    """Checks before a read that the databases and the policy agree with Tiering's metadata.
 
-    A restored store is detected by its high-water mark, a counter that each move writes to the stores.
+    A restored database is detected by its high-water mark, a counter that each move writes to the databases. The object
+    is bound to one event loop.
     """
 
     def __init__(
@@ -70,13 +71,13 @@ class ReconciliationCheck:
         self._documents = {HOT_MONGO: (hot_documents, "hot"), WARM_MONGO: (warm_documents, "warm")}
 
     async def require_definition(self, dataset: Dataset, seconds: float) -> None:
-        """Check that the policy's definition of a dataset matches the definition recorded in the ledger.
+        """Check that the policy's definition of a dataset matches the one recorded in Tiering's metadata.
 
         A successful check is cached until data next moves.
 
         Raises:
-            PolicyError: rows have moved under another definition.
-            NotReconciled: the ledger is newer than the lake.
+            PolicyError: Rows have been moved under another definition.
+            NotReconciled: Tiering's metadata is newer than the Parquet files on S3.
         """
         if dataset.name in (defined := self._directory.defined):
             return
@@ -119,11 +120,13 @@ class ReconciliationCheck:
     async def require_reconciled(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:
         """Check that no restore or failover has made a read of this time range unreliable.
 
-        The stores are not queried for tables whose tiers share one database, or for a range too recent to have moved.
+        The databases are not queried for tables whose tiers share one database, or for a range too recent to have
+        moved.
 
         Raises:
-            NotReconciled: the stores diverge, and either history has moved rows from `begin` or later.
-            PolicyError: documents have moved by a `time_format` that this client's policy lacks.
+            NotReconciled: The databases are at different points in time, and according to either of them, rows from
+                `begin` or later were moved.
+            PolicyError: Documents were moved under a `time_format` that this client's policy file does not have.
         """
         if not dataset.is_tiered or (dataset.form is Form.TABLE and self._hot is self._ledger):
             return

@@ -17,7 +17,10 @@ else:
 
 
 ResultForm = Literal["rows", "arrow", "pandas"]
-"""rows: a list of dicts; arrow: pyarrow.Table; pandas: pandas.DataFrame with Arrow's types kept."""
+"""The type of a read's result.
+
+"rows" is a list of dicts, "arrow" a pyarrow.Table, and "pandas" a pandas.DataFrame that keeps Arrow's types.
+"""
 
 SENTIMENT_COLUMNS = ("symbol", "hour", "score", "posts")
 PRICE_COLUMNS = ("hour", "close", "change", "score", "posts")

@@ -1,7 +1,8 @@
-"""Sessions and other values that exist only in Redis.
+"""Read and write sessions and other values that exist only in Redis.
 
-They stay valid after a failover or a slot migration, and while the database is down. A write waits for a replica, if
-there is one, so that the session survives its master. No fences or leases are needed: no database has a newer value.
+These values stay valid after a failover or a slot migration, and while the database is down. A write waits for a
+replica, if there is one, so that the session survives the loss of its master. The locks that protect cached database
+values are not needed, because no database has a newer value.
 """
 
 from __future__ import annotations

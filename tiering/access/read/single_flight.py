@@ -36,11 +36,11 @@ a load that is merely slow finishes in the end.
 
 @dataclass(frozen=True, slots=True)
 class LoadResult:
-    """The result of a load.
+    """The result of loading a value from the database after a cache miss.
 
     Attributes:
-        is_current: the database would have returned the same value at the end of the load.
-        source: the outcome label for metrics.
+        is_current: Whether the database is known to have had the same value at the end of the load.
+        source: Where the value came from, as a label for metrics.
     """
 
     value: Any
@@ -108,7 +108,7 @@ class SharedLoad:
 
 
 class SharedLoads:
-    """The loads in flight, by name. Bound to one event loop."""
+    """Tracks the running database loads by name, so that callers can share them. Bound to one event loop."""
 
     def __init__(self) -> None:
         self._running: dict[str, SharedLoad] = {}
@@ -119,17 +119,18 @@ class SharedLoads:
     async def share(
         self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]], requested_at: float, budget: float = 0.0
     ) -> LoadResult | None:
-        """Start a load or join one in flight. Errors are shared too. Cancelling a caller does not cancel the load.
+        """Start a load or join a running one. Errors are shared too. Cancelling a caller does not cancel the load.
 
         Args:
-            name: identifies the value.
-            load: must call `SharedLoad.note_query` before it queries the database, and `SharedLoad.publish` if it has
-                a value but does not know yet whether that is current.
-            requested_at: when the caller arrived.
-            budget: how long the caller waits, in seconds.
+            name: A text that identifies the value, such as its cache key.
+            load: The function that loads the value. It must call `SharedLoad.note_query` before it queries the
+                database, and `SharedLoad.publish` if it has a value but does not know yet whether that is current.
+            requested_at: When the caller arrived, by the monotonic clock.
+            budget: How long the caller waits, in seconds.
 
         Returns:
-            None if the load in flight was no longer joinable. The caller should read the cache again.
+            The result, or None if it was too late to join the running load. The caller should then read the cache
+            again.
         """
         shared = self._running.get(name)
         seconds = max(budget, HUNG_SECONDS)

@@ -47,7 +47,10 @@ _SUMMARY = f"""SELECT count(*) AS symbols, count(*) FILTER (WHERE close > open) 
                       SELECT *, false FROM unnest($5::text[], $6::timestamptz[], $7::text[], $8::numeric[],
                                                   $9::numeric[], $10::bigint[], $11::numeric[])) bars
                      ORDER BY symbol, ts DESC, source COLLATE "C" DESC, is_hot DESC) newest"""
-"""Sums each symbol's newest bar. The arrays are the bars that have left the hot tier."""
+"""SQL that summarizes a market from each symbol's newest price bar.
+
+The array parameters contain the bars that have left the hot tier.
+"""
 
 
 class CacheLoaders:
@@ -122,9 +125,8 @@ class CacheLoaders:
     async def _search_history(self, request: RangeQuery, seconds: float, *, is_hot_searched: bool = False) -> list[Row]:
         """Search all tiers for matching rows, remembering empty results.
 
-        After an empty result, the moved data is not searched again until a unit (a moved time range) changes.
-
-        With `is_hot_searched`, the caller has found no match in the whole hot tier.
+        After an empty result, the warm and cold tiers are not searched again until one of their time ranges changes.
+        `is_hot_searched` means that the caller has already found no match in the whole hot tier.
         """
         dataset = self._directory.dataset(request.dataset)
         absent_hash = self._absent.pop(request.digest, None)

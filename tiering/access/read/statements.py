@@ -63,7 +63,7 @@ class StatementParameters:
 
 
 class SelectBuilder(StatementParameters):
-    """Builds a statement for a range. $1 and $2 are its begin and end.
+    """Builds a SELECT statement for a time range of a table. Parameters $1 and $2 are its start and end.
 
     With `rows_max`, the server gives up once it has found more rows than that, before it sorts or sends any.
     """
@@ -89,9 +89,10 @@ class SelectBuilder(StatementParameters):
         )
 
     def live_relation(self, since: datetime | None) -> str:
-        """Return the relation of a database's hot and warm rows.
+        """Return the view or function call that reads a dataset's hot and warm rows in one database.
 
-        If `since` is given, no unit in the range starts before it, and earlier compressed units are pruned.
+        Pass `since` only if no moved time range that overlaps the query starts before it. Earlier compressed data is
+        then skipped.
         """
         if since is None:
             return quote_name("live", self._dataset.name)
@@ -125,11 +126,11 @@ class SelectBuilder(StatementParameters):
         return f"EXISTS (SELECT FROM {table} WHERE {self._within} AND {condition})"
 
     def has_unit(self, condition: str) -> str:
-        """Return a SQL test for a ledger unit that overlaps the time range and meets `condition`."""
+        """Return a SQL test for a moved time range that overlaps the query's range and meets `condition`."""
         return HAS_UNIT.format(dataset=self.add(self._dataset.name, "text"), condition=condition)
 
     def has_unexpected_unit(self, since: datetime | None) -> str:
-        """Return a SQL condition that is true if a unit in the time range is cold or starts before `since`."""
+        """Return a SQL test for a moved time range in the query's range that is cold or starts before `since`."""
         return self.has_unit("tier = 'cold'" + (f" OR begin_at < {self.add(since, 'timestamptz')}" if since else ""))
 
     def has_returned_rows(self, position: int) -> str:

@@ -1,8 +1,9 @@
-"""Read a range of a table from the hot and warm tiers, returning each row once.
+"""Read a time range of a table from the hot and warm tiers, returning each row once.
 
-If one database holds both tiers, one statement reads them (`live.<dataset>`). Otherwise the hot tier is read first, so
-a unit that moves in between is seen twice rather than missed, and the hot row wins. Each statement checks in its own
-snapshot that the client's cached columns and unit locations are current, and the read starts again if they are not.
+If one database holds both tiers, one statement reads them through `live.<dataset>`. Otherwise the hot tier is read
+first, so rows that move in between are seen twice rather than missed, and the hot row wins. Each statement checks in
+its own snapshot that the client's cached columns and data locations are current, and the read starts again if they are
+not.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ This many rows take about a second. The engine avoids creating a Python object f
 """
 
 _OUTDATED_VIEW = "42804"
-"""The SQLSTATE of `live.refuse_outdated`."""
+"""The SQLSTATE that the function `live.refuse_outdated` raises when a view lacks a column change."""
 
 Row = tuple[Any, ...]
 
@@ -58,16 +59,16 @@ class UndecodedRowError(Exception):
 
 
 class LargeResultError(Exception):
-    """The result has more than ROWS_MAX rows, and none was read."""
+    """A read was abandoned because its result has more than ROWS_MAX rows, so the query engine should do it."""
 
 
 class _StaleError(Exception):
-    """The cached columns or unit locations were out of date."""
+    """The client's cached table columns, or its cached locations of moved data, were out of date."""
 
 
 @dataclass(frozen=True, slots=True)
 class _TableRead:
-    """One attempt to read a range. `as_arrow` selects the values that an Arrow table holds."""
+    """One attempt to read a time range of a table. With `as_arrow`, values are selected in Arrow's types."""
 
     dataset: Dataset
     shape: TableShape
@@ -112,7 +113,10 @@ class _TableRead:
         return select.rows_query(relation, self.select_list, select.condition(self.request.where), self.request.limit)
 
     async def fetch(self, database: AsyncPostgres | ReadReplicas, statement: Row) -> list[Row]:
-        """Run the result of `SelectBuilder.guarded_query`."""
+        """Run a statement from `SelectBuilder.guarded_query` and return its rows without the two extra columns.
+
+        Raises _StaleError if one of its checks was true, and LargeResultError if it found too many rows.
+        """
         rows = await database.fetch(*statement, seconds=self.seconds, subject=self.dataset.name)
         if rows[0][0] is None:
             raise LargeResultError
@@ -150,13 +154,14 @@ class TableReadPath:
         *,
         is_hot_table: bool = False,
     ) -> Any:
-        """Read hot and warm rows as dicts or an Arrow table; with `is_hot_table`, only those of `hot.<dataset>`.
+        """Read hot and warm rows as dicts or an Arrow table; with `is_hot_table`, only those of the hot table.
 
         Raises:
-            NotFound: a unit in the range is cold.
-            LargeResultError: the route allows the query engine, which is faster for this result.
-            OutdatedViewError: the columns have changed since the last run, and the range is not all hot.
-            TimedOut, StoreUnavailable: a database does not respond.
+            NotFound: Part of the time range is in the cold tier.
+            LargeResultError: The result is so large that the query engine is faster, and `route` allows using it.
+            OutdatedViewError: The table's columns have changed since its view was last updated, and the range is not
+                all hot.
+            TimedOut, StoreUnavailable: A database does not respond.
         """
         column_names = [*request.columns, *(name for name, _ in request.where)]
         has_failed = False

@@ -1,6 +1,6 @@
-"""Decode the lake's values to what the hot tier's driver returns.
+"""Convert values from the Parquet files on S3 to the Python values that a read of the hot tier returns.
 
-For a type that the lake stores as text, PostgreSQL parses, compares and sorts the values.
+For a type that the files store as text, PostgreSQL parses, compares and sorts the values.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ from tiering.query import KINDS_WITH_SPECIALS, VALUES_AT_ONCE, EqualityFilter
 
 @dataclass(frozen=True, slots=True)
 class TextInterpreter:
-    """Uses the hot database to parse, compare and sort values that the lake stores as text. Call it in a thread."""
+    """Uses the hot database to parse, compare and sort values that Parquet files store as text.
+
+    Its methods block, so call them in a thread.
+    """
 
     database: AsyncPostgres
     wait: Wait
@@ -41,7 +44,7 @@ class TextInterpreter:
         return [row[0] for row in rows]
 
     def equality(self, column: ColumnType, wanted: Sequence[Any]) -> EqualityFilter:
-        """Convert a `where` item to a filter for the lake. Invalid values raise the same error as in the hot tier."""
+        """Convert one `where` item to a filter for Parquet files. Invalid values raise as in the hot tier."""
         parameters = StatementParameters([[]])
         texts = None
         subject = f"(t::{column.cast_type})"
@@ -63,7 +66,7 @@ class TextInterpreter:
         return dict(self.wait(rank_values(self.database, column, texts, self.seconds)))
 
     def parsed(self, column: ColumnType, texts: Sequence[str | None], cast: str = "") -> list[Any]:
-        """Return the values that asyncpg gives for these texts."""
+        """Have PostgreSQL parse these texts as the column's type, and return the resulting Python values."""
         statement = f"SELECT t::{column.cast_type}{cast} FROM unnest($1::text[]) WITH ORDINALITY u(t, n) ORDER BY n"
         parts = (texts[first : first + VALUES_AT_ONCE] for first in range(0, len(texts), VALUES_AT_ONCE))
         return [value for part in parts for value in self._fetch(column, statement, part)]
@@ -117,7 +120,7 @@ def _column_kind(column: ColumnType) -> Kind:
 
 
 def _is_text(column: ColumnType) -> bool:
-    """Return whether the lake stores a column as PostgreSQL's text."""
+    """Return whether the Parquet files store this column in PostgreSQL's text format."""
     return _column_kind(column) is Kind.EXACT_TEXT
 
 

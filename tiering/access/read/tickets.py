@@ -1,9 +1,11 @@
-"""Asynchronous cold reads. The caller gets a ticket and is notified when the result is ready.
+"""Run reads of the cold tier in the background. The caller gets a ticket, a handle for the pending result.
 
-A caller can await the ticket, register a callback, or subscribe to its Redis channel. Its status, and a result of up to
-ANSWER_BYTES, stay in the cache for an hour, so other processes can fetch them by ticket ID. For rows in deep archive a
-restore is requested; the ticket reports the expected time and retries. cold.py reads the rows.
-Identical concurrent queries share one ticket.
+A caller can await the ticket, register a callback, or subscribe to its Redis channel. The ticket's status, and a result
+of up to ANSWER_BYTES, stay in the cache for an hour, so other processes can fetch them by ticket ID. For rows in S3
+Glacier Deep Archive, a restore is requested, and the ticket reports the expected time and keeps retrying. Identical
+concurrent queries share one ticket.
+
+cold.py reads the rows.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ RETRY_SECONDS_MAX = 300.0
 
 
 class TicketState(StrEnum):
-    """The progress of a cold read."""
+    """The progress of a background read. ARCHIVED means that it waits for a restore from deep archive."""
 
     WORKING = "working"
     READY = "ready"
@@ -51,12 +53,13 @@ class TicketState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TicketStatus:
-    """A ticket's status.
+    """The status of a background read that `Access.fetch` has started.
 
     Attributes:
-        ready_about: if ARCHIVED, when the restore is expected to finish, if known.
-        row_count: set if READY.
-        problem: the error message, if FAILED.
+        ready_about: When the restore from deep archive is expected to finish, if the state is ARCHIVED and that is
+            known.
+        row_count: The number of rows in the result, if the state is READY.
+        problem: The error message, if the state is FAILED.
     """
 
     state: TicketState
@@ -66,7 +69,7 @@ class TicketStatus:
 
 
 class Ticket:
-    """The pending result of a cold read. Created by `Access.fetch`."""
+    """A handle for the pending result of a read that runs in the background. Created by `Access.fetch`."""
 
     def __init__(self, number: str, cold: ColdReader) -> None:
         self.id = number
@@ -91,9 +94,10 @@ class Ticket:
         """Wait for the result, and return it as `Access.read` does.
 
         Raises:
-            TimedOut: it is not ready within `seconds`. The ticket stays valid.
-            InDeepArchive: rows must be restored first. The error has the expected time, and the ticket stays valid.
-            TieringError: the read failed.
+            TimedOut: The result is not ready within `seconds`. The ticket stays valid.
+            InDeepArchive: Some rows must first be restored from S3 Glacier Deep Archive. The error has the expected
+                time, and the ticket stays valid.
+            TieringError: The read failed.
         """
         return await self._cold.convert_result(await self.stored(seconds), form)
 
@@ -209,11 +213,11 @@ class TicketedReads:
         await self._cache.put(key, lambda stamp: pack_header(VALUE, stamp, until) + content, KEPT_SECONDS * 1000)
 
     async def poll(self, number: str) -> TicketStatus:
-        """Return the status of any process's ticket.
+        """Return the status of the background read with this ticket ID, whichever process started it.
 
         Raises:
-            NotFound: the ticket is unknown or older than an hour.
-            StoreUnavailable: the cache does not respond.
+            NotFound: The ticket is unknown or older than an hour.
+            StoreUnavailable: Redis does not respond.
         """
         entry = await self._cache.get(f"ticket:{number}")
         if entry.state != VALUE:
@@ -227,7 +231,7 @@ class TicketedReads:
         return TicketStatus(TicketState(state), *fields)
 
     async def collect(self, number: str, form: ResultForm) -> Any:
-        """Return the result of any process's READY ticket. Raises like `poll`."""
+        """Return the result of the finished background read with this ticket ID. Raises like `poll`."""
         extras.COLD.require("collect", number)
         entry = await self._cache.get(f"ticket:{number}:stored")
         if entry.state != VALUE:

@@ -11,11 +11,14 @@ from enum import IntEnum
 FAILURES_MAX = 3
 REST_SECONDS = 0.25
 REST_SECONDS_MAX = 5.0
-"""How long the breaker first stays open. Each failed trial doubles that, up to the maximum."""
+"""The longest that a circuit breaker stays open before it allows a trial call.
+
+It first stays open for REST_SECONDS, and each failed trial doubles that.
+"""
 
 
 class BreakerState(IntEnum):
-    """The values of the metric `tiering_access_breaker`."""
+    """The states of a circuit breaker, which are also the values of the metric `tiering_access_breaker`."""
 
     CLOSED = 0
     HALF_OPEN = 1
@@ -23,7 +26,7 @@ class BreakerState(IntEnum):
 
 
 class CircuitBreaker:
-    """The breaker of one store or server. FAILURES_MAX consecutive failures open it."""
+    """Makes calls to one server fail fast for a while after FAILURES_MAX consecutive failures."""
 
     __slots__ = ("_failures", "_open_until", "_rest", "_trial_until")
 
@@ -35,7 +38,7 @@ class CircuitBreaker:
 
     @property
     def is_tripped(self) -> bool:
-        """Whether it is open or half-open. This is the only check on the fast path."""
+        """Whether the circuit breaker is open or half-open. This is the only check on the fast path."""
         return self._open_until is not None
 
     def state(self, now: float) -> BreakerState:

@@ -69,7 +69,7 @@ class CopyLines:
     key: tuple[str, ...]
     text: bytes
     expected: tuple[KeyLookup, list[int]] | None = None
-    """In a replay, the versions that the rows must still have."""
+    """When a dead process's journal is replayed, the query for the rows' versions and what it must return."""
 
 
 def _array_literal(texts: Sequence[str | None]) -> str:
@@ -111,16 +111,17 @@ async def put_lines(
     merge: bool,
     seconds: float,
 ) -> bool:
-    """Atomically write `tables`, in order, and advance the journal's position. Raises like `AsyncPostgres.fetch`.
+    """Write the rows in `tables`, in order, and advance the journal's position in the same transaction.
 
-    `position` is the number of the last record included; if the database has already reached it, nothing is written.
-    None leaves the position unchanged, because more of the record follows. `merge` upserts instead of inserting.
+    `position` is the number of the last journal record included. If the database has already reached it, nothing is
+    written. None leaves the position unchanged, because more of the record follows. `merge` upserts the rows instead of
+    inserting them. Database errors are raised as by `AsyncPostgres.fetch`.
 
     Returns:
         False if a duplicate key was found without `merge`. Nothing was written then.
 
     Raises:
-        CommitConflict: a row does not have its expected version.
+        CommitConflict: A row does not have its expected version.
     """
     expectations = [lines.expected for lines in tables if lines.expected]
 

@@ -1,4 +1,4 @@
-"""Ask the ledger what was erased, moved or deleted after a write.
+"""Ask Tiering's metadata which people were erased, and which rows moved or were deleted, after a write.
 
 Times are exchanged as ages, so the clocks of this host and the server need not agree.
 """

@@ -70,15 +70,16 @@ class _UnsharedConnection(asyncpg.Connection):  # type: ignore[misc]
 
 
 class AsyncPostgres:
-    """One PostgreSQL database. Connects lazily, and is bound to one event loop.
+    """An asyncpg connection pool for one PostgreSQL database. Connects lazily, and is bound to one event loop.
 
     Args:
-        name: used in messages.
-        size: the connections for one subject. The pool has a quarter more, which a locked table cannot take.
-            Waiting for a connection counts towards a call's timeout.
-        statement_seconds: the server-side `statement_timeout`; None for the standard session setting. A read with a
-            longer timeout raises it. A write never does, because it must end before its cache fences expire.
-        took: called with the name and each call's latency, including the pool wait, even if the call failed.
+        name: The database's name in messages.
+        size: The most connections that calls about one subject, such as a table, may use. The pool has a quarter more,
+            so that a locked table cannot take them all. Waiting for a connection counts towards a call's timeout.
+        statement_seconds: The server-side `statement_timeout`, or None for the standard session setting. A read with a
+            longer timeout raises it. A write never does, because it must end before its markers in the cache expire.
+        took: A function that is called after each call, even a failed one, with `name` and the latency including the
+            wait for a connection.
     """
 
     def __init__(

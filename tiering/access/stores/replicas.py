@@ -27,7 +27,7 @@ SEARCH_SECONDS = 5.0
 """How long to wait before looking for replicas again, after the primary reported no usable replica."""
 CONNECT_SECONDS_MAX = 2.0
 REPLAY_PAUSES = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016)
-"""The seconds before each check of a replica's position."""
+"""The pauses in seconds before each check of whether a replica has replayed far enough."""
 
 _REPLAYED = "SELECT pg_last_wal_replay_lsn()::text WHERE pg_is_in_recovery()"
 _SUBJECT = "replicas"

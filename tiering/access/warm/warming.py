@@ -31,7 +31,7 @@ from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 
 BUDGETS = Budgets(hot=5.0, warm=5.0)
-"""Longer than the defaults, because no user waits for a warmed key."""
+"""The timeouts for cache warming. They are longer than the defaults, because no user is waiting."""
 
 CONCURRENT_LOADS = 8
 """Concurrent loads. Kept low to leave database capacity to the applications."""
@@ -39,7 +39,7 @@ CONCURRENT_LOADS = 8
 KEYS_PER_ROUND = 256
 HEAT_SECONDS = 5.0
 MONGO_KINDS = ("news", "sentiment", "analysis")
-"""The kinds that need MongoDB. They are skipped if it is not configured."""
+"""The kinds of cache keys that are loaded from MongoDB. Warming skips them if MongoDB is not configured."""
 
 DATASET_OF = {
     **dict.fromkeys(("quote", "price", "volume", "ohlcv", "summary"), "market_bars"),
@@ -59,15 +59,15 @@ Advance = Callable[[int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class WarmingResult:
-    """The result of a warming run or a dry run.
+    """The result of a cache warming run or a dry run.
 
     Attributes:
-        closed: why the run was skipped; empty if it ran.
-        loaded: in the order they were chosen.
-        left_out, failed: the keys that did not fit or could not be loaded, with reasons.
-        present, absent: how many keys were already cached with enough TTL left, and how many have no value.
-        added_bytes: the growth of the cache; estimated in a dry run.
-        notes: missing inputs, such as heat.
+        closed: The reason why the run was skipped. It is empty if the run took place.
+        loaded: The keys that were loaded, in the order in which they were chosen.
+        left_out, failed: The keys that did not fit, and those that could not be loaded, each with the reason.
+        present, absent: How many keys were already cached with enough TTL left, and how many have no value.
+        added_bytes: How much the cache has grown. In a dry run, this is an estimate.
+        notes: Messages about inputs that were missing, such as read counts.
     """
 
     market: str
@@ -136,14 +136,14 @@ def warm_market(
 
 @dataclass
 class WarmingRun:
-    """The state of one run, updated after each batch.
+    """The state of one cache warming run, which is updated after each batch.
 
     Attributes:
-        free_bytes: server → free bytes.
-        keys, todo: all candidates, and the remaining ones, by key text.
-        measured: kind → measured entry sizes.
-        present: how many keys are already cached with enough TTL left.
-        added: bytes added so far.
+        free_bytes: The free memory of each Redis server.
+        keys, todo: All candidate keys, and those that remain to be loaded, by their text.
+        measured: The measured sizes of cache entries, for each kind of key.
+        present: How many keys are already cached with enough TTL left.
+        added: The bytes that the run has added to the cache so far.
     """
 
     market: str

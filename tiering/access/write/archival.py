@@ -1,4 +1,7 @@
-"""Write rows of old units directly to the lake (lifecycle/maintenance/backfill.py), and invalidate their cache keys."""
+"""Write old rows directly to Parquet files on S3, and invalidate their cache keys.
+
+lifecycle/maintenance/backfill.py does the writing.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ Row = Mapping[str, Any]
 
 
 class ArchivalWriter:
-    """Implements `archival` writes, which store old rows directly in the lake. Bound to one event loop."""
+    """Implements `archival` writes, which store old rows directly in the cold tier. Bound to one event loop."""
 
     def __init__(
         self, blocking: StoreThreads, directory: DatasetDirectory, cache: CacheInvalidator, metrics: ClientMetrics
@@ -45,11 +48,11 @@ class ArchivalWriter:
         self._metrics = metrics
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> int:
-        """Write rows, and return once their units are committed to the lake.
+        """Write rows, and return once they are committed to Parquet files on S3.
 
         Raises:
-            TimedOut: not done within `seconds`. The write continues, and repeating the call reports its outcome.
-            PermanentError, InDeepArchive, VerificationError: as for `backfill_rows`.
+            TimedOut: The write was not done within `seconds`. It continues, and repeating the call reports its outcome.
+            PermanentError, InDeepArchive, VerificationError: As for `backfill_rows`.
         """
         extras.LIFECYCLE.require("write", dataset.name)
         shape = await self._directory.shape(dataset, seconds)
@@ -83,9 +86,9 @@ class ArchivalWriter:
     async def _write_and_invalidate(
         self, dataset: Dataset, shape: TableShape, columns: Sequence[str], rows: Sequence[Row]
     ) -> None:
-        """Write rows to the lake and invalidate their cache keys.
+        """Write rows to Parquet files on S3, and invalidate their cache keys.
 
-        The keys are invalidated even after a failure, because rows can be visible before they reach the lake.
+        The keys are invalidated even after a failure, because the rows can be visible to readers before they reach S3.
         """
         names = tuple(columns)
         owner = f"access on {socket.gethostname()}"

@@ -44,7 +44,10 @@ TAKEOVER_SECONDS = 60.0
 
 WAITING_ROWS_MAX = 50_000
 WAITING_BYTES_MAX = 256 << 20
-"""The backpressure limits. Above them, writers wait until the database catches up."""
+"""The size of unflushed rows above which buffered writes wait for the database to catch up.
+
+WAITING_ROWS_MAX is the same limit as a number of rows.
+"""
 
 Row = Mapping[str, Any]
 Writer = Callable[[Dataset, Sequence[Row], float], Awaitable[Result]]
@@ -288,7 +291,7 @@ class WriteBehind:
                     await self._wake.wait()
 
     async def _learn_shapes(self) -> None:
-        """Load every table's shape now, so that rows can be accepted during a database outage."""
+        """Load every table's columns and key now, so that rows can be accepted during a database outage."""
         for dataset in self._directory.policies.datasets:
             if dataset.form is Form.TABLE:
                 with suppress(errors.TieringError):  # not installed; a write to it reports the error

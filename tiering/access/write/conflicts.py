@@ -25,13 +25,13 @@ LOOKUP_SECONDS = 30.0
 
 @dataclass(slots=True)
 class OwnVersions:
-    """The row versions that journaled writes produced, and that therefore are not conflicts.
+    """The row versions that journaled writes produced, and that a replay therefore does not treat as conflicts.
 
     Attributes:
-        transactions: the transaction IDs of the journal's own flushes.
-        horizon: the last transaction of the process that wrote the journal; 0 if there was none.
-        replayed: the versions that this replay has written, from any journal.
-        documents: the last record that has each version of a document.
+        transactions: The IDs of the transactions that flushed this journal.
+        horizon: The ID of the last transaction of the process that wrote the journal, or 0 if there was none.
+        replayed: The versions that the current replay has written, from any journal.
+        documents: For each version of a MongoDB document, the number of the last journal record that contains it.
     """
 
     transactions: set[int]
@@ -48,7 +48,7 @@ class ConflictFinder:
         self._ledger = ledger
 
     async def require_ledger(self) -> None:
-        """Raise PermanentError if this role may not read what was erased, moved and deleted."""
+        """Raise PermanentError if the client's role may not read Tiering's records of erasures, moves and deletes."""
         tables = "tiering.erasure, tiering.move, tiering.trash"
         try:
             await self._ledger.fetch(f"SELECT FROM {tables} LIMIT 0", seconds=LOOKUP_SECONDS, subject="ledger")

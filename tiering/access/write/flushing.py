@@ -38,7 +38,7 @@ FLUSH_SECONDS = 30.0
 RETRY_SECONDS = 0.1
 RETRY_SECONDS_MAX = 3.0
 MERGE_BATCHES = 20
-"""After a duplicate key, this many batches of the table go straight to the upsert."""
+"""After a duplicate key error, this many of the table's next batches are upserted without trying COPY first."""
 
 RETRYABLE = (errors.TransientError, errors.StoreFull, errors.AccessDenied)
 """Errors that are not caused by the rows. The write is retried."""
@@ -48,14 +48,16 @@ Result = TypeVar("Result")
 
 @dataclass(eq=False, slots=True)
 class FlushSource:
-    """A journal that is being flushed.
+    """A journal of buffered writes that is being flushed to the database, and the state of that flush.
 
     Attributes:
-        own: None unless this is a replay.
-        peers: the journals that are replayed with it.
-        outdated: the cache keys of the documents that the current batch has replaced.
-        listed: the rows of the current batch that are in `rejected.jsonl`, so that a retry does not repeat them.
-        documents_position: the last record whose documents are stored, so that a retry does not repeat them.
+        own: The row versions that the journal's own writes produced. It is set only when a dead process's journal is
+            replayed.
+        peers: The journals that are replayed together with this one.
+        outdated: The cache keys of the documents that the current batch has replaced.
+        listed: The current batch's rows that are already in `rejected.jsonl`, so that a retry does not list them again.
+        documents_position: The number of the last record whose documents are stored, so that a retry does not write
+            them again.
     """
 
     journal: WriteJournal
@@ -92,7 +94,7 @@ async def with_retries(attempt: Callable[[], Awaitable[Result]]) -> Result:
 class JournalFlusher:
     """Writes journal records to the hot databases. Bound to one event loop.
 
-    `postgres` is a pair: the hot database, and the database that holds the ledger.
+    `postgres` is a pair: the hot database, and the database that holds Tiering's metadata.
     """
 
     def __init__(

@@ -14,7 +14,10 @@ from tiering.access.stores.cache.trust import TRUST_SECONDS, CacheTrust
 log = logging.getLogger(__name__)
 
 ATTEMPTS = 3
-"""Attempts before a new epoch is started. That empties the whole cache, which one slow reply should not cause."""
+"""How often deleting cache keys is tried before the whole cache is invalidated instead.
+
+One slow reply should not be enough to empty the cache.
+"""
 
 
 class CacheInvalidator:
@@ -29,7 +32,7 @@ class CacheInvalidator:
         """Invalidate `keys`, or the whole cache if None, and return once no client can serve the old values.
 
         Raises:
-            StoreUnavailable: neither Redis nor the ledger's database responds.
+            StoreUnavailable: Neither Redis nor the database with Tiering's metadata responds.
         """
         if keys is not None:
             if not keys or self._trust.is_bypassed(time.monotonic(), TRUST_SECONDS):

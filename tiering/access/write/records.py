@@ -13,7 +13,7 @@ from tiering.stores.postgres.copy_text import decode_columns, select_lines
 
 BATCH_ROWS_MAX = 10_000
 BATCH_BYTES_MAX = 8 << 20
-"""The limits of one flush, when a backlog has built up."""
+"""The most bytes that one flush writes when a backlog has built up; BATCH_ROWS_MAX limits the rows."""
 
 
 @dataclass(slots=True)
@@ -21,11 +21,11 @@ class JournalRecord:
     """One journal entry: buffered rows of a single dataset that all have the same columns.
 
     Attributes:
-        columns: empty for documents.
-        body: COPY text, or BSON for documents.
-        origins: one for each row.
-        arrived_at: a monotonic time.
-        identities: see `RowVersions.identify`; computed on first use.
+        columns: The names of the rows' columns. It is empty for MongoDB documents.
+        body: The rows in COPY text format, or the documents as BSON.
+        origins: For each row, when it was written and which stored version it replaces.
+        arrived_at: When the record reached the journal, by the monotonic clock.
+        identities: The rows' primary keys in comparable form, computed on first use. See `RowVersions.identify`.
     """
 
     dataset: str
@@ -82,7 +82,7 @@ def decode_record(number: int, payload: bytes, modified_at: float, position: int
 
 
 def first_batch(backlog: Sequence[JournalRecord]) -> list[JournalRecord]:
-    """Return the records of the next flush."""
+    """Return the records at the start of the backlog that fit into one flush."""
     records: list[JournalRecord] = []
     row_count = 0
     size_bytes = 0

@@ -125,7 +125,7 @@ class RejectedRows:
         log.error("%s of %s rejected and listed in %s", count, record.dataset, path)
 
     async def scrub(self) -> None:
-        """Remove the rows of the people who have been erased since they were listed."""
+        """Remove from the `rejected.jsonl` files the rows of people who were erased after writing them."""
         if await asyncio.to_thread(files.list_files, self._root):
             erased = await self.erased_since(0.0)
             if erased.last_at > 0:

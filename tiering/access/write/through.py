@@ -46,26 +46,27 @@ STATEMENT_SECONDS = 4.0
 """The server-side statement timeout of a write."""
 
 SAFE_SECONDS = 0.025
-"""The longest write that need not wait for the removal of its fences.
+"""A write that takes at most this long need not wait for Redis to remove its markers (fences) on cache keys.
 
 This is too short for a Redis server to die, be restarted or replaced, and let a reader fill a key.
 """
 
 DISTRUST_SECONDS = 7.0
 FENCED_MAX = 1000
-"""The most keys that one call may fence. Larger writes should use `analytical`."""
+"""The most cache keys that one `real_time` write may affect. Larger writes should use `analytical` mode."""
 
 Replacement = tuple[str, Callable[[bytes], bytes] | None, int]
-"""A key, the builder of its value after the write (or None), and the TTL in milliseconds."""
+"""What replaces a cache key's write marker: the key, a builder of its new value or None, and the TTL in ms."""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The result of a write.
+    """The result of `Access.write`.
 
     Attributes:
-        is_durable: the rows are in the database. False if they are only in the journal so far (analytical).
-        is_cached: the cache was updated. False if it was bypassed.
+        is_durable: Whether the rows are in the database. It is False if they are only in the local journal so far
+            (`analytical` mode).
+        is_cached: Whether the cache was updated. It is False if the cache was bypassed.
     """
 
     row_count: int
@@ -99,12 +100,12 @@ class WriteThrough:
         self._statements: dict[tuple[str, tuple[str, ...], bool], tuple[TableShape | None, str]] = {}
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> Written:
-        """Write rows. If the database rejects one, none is written.
+        """Upsert rows into the database and update the cache. If the database rejects one row, none is written.
 
         Raises:
-            TimedOut: no reply within `seconds`. The outcome is unknown, and retrying is safe.
-            StoreUnavailable: the database is down, or both Redis and the ledger database are. Nothing was written,
-                unless the outage began during the call.
+            TimedOut: There was no reply within `seconds`. The outcome is unknown, and retrying is safe.
+            StoreUnavailable: The hot database is down, or both Redis and the database with Tiering's metadata are.
+                Nothing was written, unless the outage began during the call.
         """
         shape = await self._directory.shape_for_write(dataset, chain.from_iterable(rows), seconds)
         key = shape.key if shape is not None else ("_id",)
@@ -159,9 +160,9 @@ class WriteThrough:
         return Written(len(rows), is_cached=is_fenced)
 
     async def _fence(self, texts: Iterable[str], token: bytes, seconds: float) -> bool:
-        """Set the fences. If that fails, make all clients bypass the cache and return False.
+        """Mark the cache keys as being written. If that fails, make all clients bypass the cache; return False.
 
-        Redis is tried again before each renewal of the bypass, which steady writes would otherwise never let end.
+        Redis is tried again before each renewal of the bypass, or steady writes would never let the bypass end.
         """
         if not self._trust.is_bypassed(time.monotonic(), DISTRUST_SECONDS):
             try:
@@ -174,7 +175,10 @@ class WriteThrough:
         return False
 
     async def _unfence(self, replacements: Sequence[Replacement], token: bytes) -> bool:
-        """Remove the fences. If one may have been lost with its server, make all clients bypass the cache."""
+        """Remove the write's markers from its cache keys. If that fails, make all clients bypass the cache.
+
+        A marker may have been lost with its server in that case. Return whether the markers were removed.
+        """
         try:
             await self._cache.unfence(token, replacements)
         except errors.StoreUnavailable:
@@ -184,7 +188,7 @@ class WriteThrough:
         return True
 
     def _replacement(self, key: Key, row: Row | None, epoch: int) -> Replacement:
-        """Build the cache entry that replaces a key's fence after the write.
+        """Build the cache entry that replaces a key's write marker (fence) after the write.
 
         The row is not cached if another writer may have bypassed the cache in the meantime.
         """
@@ -255,7 +259,7 @@ class WriteThrough:
 def _place_rows(shape: TableShape, stored_rows: Sequence[Row], values: dict[Key, Row | None]) -> list[str]:
     """Assign each stored row to its cache key in `values`, and return the keys that `values` lacks.
 
-    Those keys were not fenced, for example because a trigger changed the row's primary key.
+    Those keys were not marked before the write, for example because a trigger changed the row's primary key.
     """
     unfenced = []
     for row in stored_rows:

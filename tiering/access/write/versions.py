@@ -68,13 +68,19 @@ class RowVersions:
             return None
 
     async def read(self, record: JournalRecord, seconds: float, trash: str = "") -> list[int]:
-        """Return the version of each row in the hot tier, or in the table or collection `trash`."""
+        """Return the version of each of a record's rows in the hot tier.
+
+        With `trash`, look in that table or collection instead, which keeps deleted rows for undo.
+        """
         if record.columns:
             return await read_versions(self._hot, await self.key_lookup(record, seconds, trash), seconds)
         return list(map(document_version, await self.stored_documents(record, seconds, trash)))
 
     async def key_lookup(self, record: JournalRecord, seconds: float, trash: str = "") -> KeyLookup:
-        """Build the query that finds a record's rows by primary key, in the hot table or in the table `trash`."""
+        """Build the query that finds a record's rows by primary key in the hot table.
+
+        With `trash`, the query looks in that table instead, which keeps deleted rows for undo.
+        """
         dataset = self._directory.dataset(record.dataset)
         texts = record.texts()
         shape = await self._directory.shape(dataset, seconds)

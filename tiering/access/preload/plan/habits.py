@@ -1,10 +1,10 @@
-"""Per-key features of recurring read patterns, from which the next reads are predicted.
+"""Compute per-key features of recurring read patterns, from which the next cache reads are predicted.
 
 A day has 144 ten-minute slots. After each slot, `record_slot` notes who read what. `features` then describes each key
 using only what is known before the next slot. All state consists of decayed counts, so memory and time do not grow with
 history, and replaying a log gives the same features as live updates.
 
-Slots without reads do not decay the counts, so Friday's habits are still fresh on Monday morning.
+Slots without reads do not decay the counts, so Friday's patterns still count fully on Monday morning.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ HALF_LIVES = (1.5, 6.0, 54.0, 270.0)
 """The half-lives of the read counts, in slots with reads: about 15 minutes, an hour, a working day and week."""
 
 RETURN_SLOTS = 4
-"""A reader who was idle for this many slots counts as arriving, and is likely to go through the keys they follow."""
+"""A user who reads again after this many idle ten-minute slots counts as newly arriving.
+
+An arriving user is likely to go through the keys that they usually read.
+"""
 
 LIVES_MAX = 48
 """The longest prediction horizon, in slots: one working day."""
@@ -148,7 +151,7 @@ class ReadHabits:
         self._is_here = is_here
 
     def end_day(self, is_open: bool) -> None:
-        """Record the end of a day."""
+        """Add the finished day's reads to the daily statistics. `is_open` says whether it was a trading day."""
         kind = int(is_open)
         self.days[kind] += 1
         for index, min_share in enumerate((_DAYS_LATELY, _DAYS)):
@@ -213,10 +216,10 @@ class ReadHabits:
 
     @classmethod
     def from_arrays(cls, arrays: Mapping[str, NDArray[Any]]) -> ReadHabits:
-        """Rebuild habits from the result of `arrays`.
+        """Rebuild the read statistics from the result of `arrays`.
 
         Raises:
-            ValueError: a shape, type or symbol number is invalid.
+            ValueError: A shape, type or symbol number is invalid.
         """
         symbol_of = arrays["symbol_of"]
         coming = arrays["coming"]

@@ -28,8 +28,8 @@ class KeyPrediction:
     """A cache key that is likely to be read within its TTL if it is loaded now.
 
     Attributes:
-        key: the text in Redis, such as `tech:600519:rsi`.
-        probability: calibrated, so that eight of ten predictions with 0.8 come true.
+        key: The key's text in Redis, such as `tech:600519:rsi`.
+        probability: The calibrated probability of a read, so that eight of ten predictions with 0.8 come true.
     """
 
     key: str

@@ -39,7 +39,7 @@ from tiering.access.stores.cache.entries import (
 from tiering.access.stores.cache.servers import CacheServers
 
 FILL_SECONDS = 1.0
-"""The timeout of a fill. Callers that already have the value do not wait for it."""
+"""The timeout for storing a loaded value in the cache. Callers that have the value do not wait for that."""
 
 WAIT_MS = 100
 RETRY_SECONDS = 0.005
@@ -50,18 +50,21 @@ RECONNECT_SECONDS = 1.0
 """The minimum age at which a connection to a demoted master is dropped. DNS may still point to it for a while."""
 
 CommandBuilder = Callable[[ServerConnection], tuple[Any, ...]]
-"""Builds a command for the connection that will send it, because values carry that server's stamp."""
+"""A function that builds a Redis command for the connection that will send it.
+
+This is needed because a cached value includes a stamp that identifies the server process it is stored on.
+"""
 
 
 class CacheClient:
     """An asynchronous client for the Redis cache at one URL. Connects lazily, and is bound to one event loop.
 
     Args:
-        url: a server, or nodes of a cluster. With None, every operation raises StoreUnavailable.
-        epoch: the database's cache epoch (trust.py).
-        copied: if the server has a replica, follow each command with a WAIT of up to WAIT_MS and return its reply.
-            Use it only for writes, since WAIT blocks the whole connection.
-        bypassed: called with the cause when a lease or a fence cannot be set.
+        url: The address of a server, or of a cluster's nodes. With None, every operation raises StoreUnavailable.
+        epoch: The current cache epoch, a counter in PostgreSQL. Entries from other epochs are invalid (trust.py).
+        copied: Whether to wait for a replica. If the server has one, each command is followed by a WAIT of up to
+            WAIT_MS, whose reply is returned. Use this only for writes, because WAIT blocks the whole connection.
+        bypassed: A function that is called with the cause when a key cannot be locked for filling or writing.
     """
 
     def __init__(
@@ -80,7 +83,7 @@ class CacheClient:
         return f"Cache({self._servers})"
 
     def set_epoch(self, epoch: int) -> None:
-        """Start a new epoch, which invalidates all earlier entries."""
+        """Switch to a new cache epoch, which makes all entries that were stored before it invalid."""
         self._servers.set_epoch(epoch)
 
     def breakers(self, now: float) -> dict[str, BreakerState]:
@@ -90,10 +93,10 @@ class CacheClient:
     # -- entries -------------------------------------------------------------------------------------------
 
     async def get(self, key: str, seconds: float = CALL_SECONDS) -> CacheEntry:
-        """Read an entry.
+        """Read a key's cache entry.
 
         Raises:
-            StoreUnavailable: the cache does not respond in time.
+            StoreUnavailable: Redis does not respond in time.
         """
         server = self._servers.only
         if server is not None:  # fast path for a standalone server
@@ -135,10 +138,10 @@ class CacheClient:
     async def acquire(
         self, key: str, lease: FillLease, milliseconds: int, seconds: float = CALL_SECONDS
     ) -> CacheEntry | None:
-        """Acquire the lease on a missing key and return None, or else return the key's entry.
+        """Acquire the lease to fill a missing key and return None, or else return the key's current entry.
 
-        A value with a different stamp counts as missing. A server that may have lost fences grants no leases and
-        reports a fence instead.
+        A value from another server process or cache epoch counts as missing. A server that has just started may have
+        lost the markers of running writes (fences), so it grants no leases and reports a fence instead.
         """
 
         def build_command(server: ServerConnection) -> tuple[Any, ...]:
@@ -161,7 +164,10 @@ class CacheClient:
         return entry
 
     async def take_over(self, key: str, lease: FillLease, milliseconds: int, left: int) -> bool:
-        """Take over a lease with at most `left` milliseconds of TTL remaining. Its holder is stalled or dead."""
+        """Take over another reader's lease to fill a key, if it has at most `left` milliseconds of TTL left.
+
+        The holder of such an old lease is stalled or dead. Return whether the lease was taken over.
+        """
 
         def build_args(server: ServerConnection) -> tuple[Any, ...]:
             lease.stamp = server.storing_stamp
@@ -173,11 +179,11 @@ class CacheClient:
         """Replace a lease or a stale value with a new value. Return False if the key holds something else by now.
 
         Args:
-            key: the key to fill.
-            expected: the lease, or the header of the stale value.
-            content: builds the entry from the stamp, which is empty while the server accepts no values. Returning
-                empty bytes releases the lease.
-            milliseconds: the TTL.
+            key: The key to fill.
+            expected: What the key must still hold: the caller's lease, or the header of the stale value.
+            content: A function that builds the entry from the server's stamp, which is empty while the server accepts
+                no values. If the function returns empty bytes, the lease is only released.
+            milliseconds: The TTL of the new value.
         """
         return bool(
             await self._eval(
@@ -210,12 +216,11 @@ class CacheClient:
     async def unfence(
         self, token: bytes, contents: Sequence[tuple[str, Callable[[bytes], bytes] | None, int]]
     ) -> list[int]:
-        """Remove the fences that were set with `token`, optionally storing new values in their place.
+        """Remove the write markers (fences) that were set with `token`, optionally storing new values instead.
 
-        Return one code per key: 1 if the value was stored, 2 if nothing was stored, and 0 if the fence was already
-        gone.
-
-        `contents` holds the key, a builder of its new value as for `fill` (or None), and the TTL in milliseconds.
+        Each item of `contents` holds a key, a function that builds its new value as for `fill` (or None), and the TTL
+        in milliseconds. Return one code per key: 1 if the value was stored, 2 if nothing was stored, and 0 if the fence
+        was already gone.
         """
 
         def args_builder(build_value: Callable[[bytes], bytes] | None, milliseconds: int) -> CommandBuilder:
@@ -231,10 +236,10 @@ class CacheClient:
     def unfence_soon(
         self, token: bytes, contents: Sequence[tuple[str, Callable[[bytes], bytes] | None, int]], since: float
     ) -> bool:
-        """Queue `unfence` ahead of all later commands, without waiting for the reply. Missed fences expire by TTL.
+        """Send the commands that remove a write's markers (fences), like `unfence`, without awaiting the reply.
 
-        Returns False and sends nothing if a connection was opened after the monotonic time `since`, because the
-        fences may have been lost.
+        The commands are queued ahead of all later ones, and a fence that they miss expires by its TTL. Return False and
+        send nothing if a connection was opened after the monotonic time `since`, because the fences may have been lost.
         """
         groups: dict[ServerConnection, list[tuple[Any, ...]]] = {}
         for key, build_value, milliseconds in contents:
@@ -258,11 +263,11 @@ class CacheClient:
         )
 
     async def forget(self, key: str) -> None:
-        """Delete a key, unless it holds a fence."""
+        """Delete a key from the cache, unless it holds the marker of a running write (a fence)."""
         await self._eval(FORGET_SCRIPT, key, lambda _: (), 2 * CALL_SECONDS)
 
     async def forget_many(self, keys: Sequence[str]) -> None:
-        """Like `forget`, in one round trip per server."""
+        """Delete many keys like `forget`, in one round trip per server."""
         groups: dict[ServerConnection, list[str]] = {self._servers.only: list(keys)} if self._servers.only else {}
         for key in () if groups else keys:
             groups.setdefault(await self._servers.find(key, 2 * CALL_SECONDS), []).append(key)

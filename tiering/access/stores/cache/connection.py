@@ -33,7 +33,7 @@ from tiering.stores.login import log_in_async
 from tiering.stores.redis.urls import format_node
 
 CALL_SECONDS = 0.05
-"""The default timeout of a command: half the budget of a hot read."""
+"""The default timeout of a Redis command, which is half the default timeout of a read by key."""
 
 DEAD_SECONDS = 1.0
 """A connection is dropped if a command has waited this long without a reply."""
@@ -85,8 +85,9 @@ class ServerConnection(asyncio.Protocol):
     It opens on demand and reconnects after a failure. On connecting, it loads the Lua `scripts`.
 
     Attributes:
-        restriction: the server's refusal of INFO or of scripts. Without them a restart would go unnoticed, or a lease
-            could not be filled, so the connection stores no loaded values. It still carries fences and sessions.
+        restriction: The error with which the server refuses INFO or Lua scripts, if it does. Without them, a restart
+            would go unnoticed or keys could not be filled safely, so the connection then caches no loaded values. It is
+            still used for sessions, and to mark keys during writes.
     """
 
     def __init__(self, address: RedisAddress, epoch: int = 0, scripts: Sequence[bytes] = ()) -> None:
@@ -123,20 +124,24 @@ class ServerConnection(asyncio.Protocol):
         return errors.StoreUnavailable(operation, str(self.address), cause, bypass_reason(cause).hint)
 
     def set_epoch(self, epoch: int) -> None:
-        """Start a new epoch, which changes the stamp."""
+        """Switch to a new cache epoch. This changes `stamp`, so all values stored before become invalid."""
         self._epoch = epoch
         self.stamp = self._incarnation + (epoch & 0xFFFFFFFF).to_bytes(4, "big")
 
     @property
     def storing_stamp(self) -> bytes:
-        """The stamp (server process and epoch) to store with new values, or empty if none may be stored now.
+        """The stamp (server process and cache epoch) to store with new values, or empty if none may be stored.
 
-        Values are refused while the server may have lost fences, as after a restart, or while `restriction` is set.
+        Values are refused while `restriction` is set, and while the server may have lost the markers of running writes,
+        as after a restart.
         """
         return self.stamp if time.monotonic() >= self._storing_from and not self.restriction else b""
 
     def mark_started(self, age: float = 0.0) -> None:
-        """Record that the server started, or replaced a lost master, `age` seconds ago."""
+        """Record that the server started, or replaced a lost master, `age` seconds ago.
+
+        No values are stored on it until every write that was running at that time must have ended.
+        """
         self._storing_from = max(self._storing_from, time.monotonic() + FENCE_SECONDS - age)
 
     async def wait_until_storing(self, seconds: float) -> None:
@@ -155,7 +160,7 @@ class ServerConnection(asyncio.Protocol):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the breaker has tripped, or an earlier connection has broken."""
+        """Whether the circuit breaker has tripped, or an earlier connection has broken."""
         return self.breaker.is_tripped or (self.opened_at > 0 and self._transport is None)
 
     # -- commands ------------------------------------------------------------------------------------------

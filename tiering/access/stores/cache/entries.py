@@ -25,10 +25,11 @@ from dataclasses import dataclass
 from hashlib import sha1
 
 FENCE_SECONDS = 7.0
-"""The TTL of a fence, chosen to outlast the write even if the client dies.
+"""The TTL of a fence, the marker that keeps a key out of the cache while its data is being written.
 
-Sending the statement takes up to 2 s, and the server cancels it after 4 s. A write with a longer timeout sets longer
-fences, but the waiting period of a restarted server does not grow.
+It is chosen to outlast the write even if the client dies: sending the statement takes up to 2 s, and the server cancels
+it after 4 s. A write with a longer timeout sets longer fences, but the time for which a restarted Redis accepts no
+values does not grow.
 """
 
 TOKEN_BYTES = 8
@@ -71,10 +72,11 @@ end
 redis.call('SET', KEYS[1], 'F+' .. rest .. ARGV[1], 'PX', math.max(ttl, tonumber(ARGV[2])))
 return 1
 """)
-"""Set a fence. If another writer's fence exists, the shared fence is marked as contended (`+`).
+"""The Lua script that marks a key as being written, by replacing its content with a fence.
 
-That extends the TTL, so the old one is kept as a deadline for the tokens before it: `END@` and a Unix time. Otherwise
-steady writes would keep a dead writer's token forever. Clients before 0.4.0 take a deadline for one more token.
+If another writer's fence exists, the two share it, and it is marked as contended (`+`). Sharing extends the TTL, so the
+old expiry is kept as a deadline for the earlier writers' tokens: `END@` and a Unix time. Otherwise steady writes would
+keep a dead writer's token forever. Clients before 0.4.0 treat a deadline as one more token.
 """
 
 UNFENCE_SCRIPT = _make_script("""
@@ -101,7 +103,10 @@ end
 if rest == '' then redis.call('DEL', KEYS[1]) else redis.call('SET', KEYS[1], 'F+' .. rest, 'KEEPTTL') end
 return found
 """)
-"""Remove a fence after the commit. The value is stored only if the fence was never contended."""
+"""The Lua script that removes a writer's marker (fence) from a key after the commit.
+
+The new value is stored only if no other writer has shared the fence.
+"""
 
 FILL_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: expected prefix, new content or '', milliseconds.
@@ -110,7 +115,7 @@ if ARGV[2] == '' then redis.call('DEL', KEYS[1]) return 1 end
 redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
 return 1
 """)
-"""Compare and set: the key must still hold the filler's lease or the stale value's header."""
+"""The Lua script that stores a value if the key still holds the reader's lease or the stale value's header."""
 
 CLAIM_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: expected header, new header.
@@ -118,7 +123,10 @@ if redis.call('GETRANGE', KEYS[1], 0, #ARGV[1] - 1) ~= ARGV[1] then return 0 end
 redis.call('SETRANGE', KEYS[1], 0, ARGV[2])
 return 1
 """)
-"""Claim the refresh of a stale value. It briefly appears fresh to other clients, and keeps its TTL."""
+"""The Lua script with which one client claims the refresh of a stale value.
+
+The value then briefly appears fresh to other clients, and keeps its TTL.
+"""
 
 TAKE_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: new lease, milliseconds, the old lease's maximum remaining TTL.
@@ -126,7 +134,10 @@ if redis.call('GETRANGE', KEYS[1], 0, 0) ~= 'L' or redis.call('PTTL', KEYS[1]) >
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
 return 1
 """)
-"""Take over an old lease. Until then, a holder that is merely slow can still fill the key."""
+"""The Lua script that takes over another reader's old lease to fill a key.
+
+Until the lease is that old, a holder that is merely slow can still fill the key.
+"""
 
 FORGET_SCRIPT = _make_script("""
 -- KEYS: any number.
@@ -136,22 +147,27 @@ for _, key in ipairs(KEYS) do
 end
 return #KEYS
 """)
-"""Delete keys. A fence stays, because its writer relies on it, and is marked as contended."""
+"""The Lua script that deletes keys from the cache.
+
+The marker of a running write (a fence) stays, because its writer relies on it. It is marked as contended, so that the
+writer does not store its value.
+"""
 
 SCRIPTS = (FENCE_SCRIPT, UNFENCE_SCRIPT, FILL_SCRIPT, CLAIM_SCRIPT, TAKE_SCRIPT, FORGET_SCRIPT)
 
 
 def new_token() -> bytes:
-    """Return a unique token."""
+    """Return a random token that identifies one reader's lease or one writer's fence on cache keys."""
     return secrets.token_bytes(TOKEN_BYTES)
 
 
 class FillLease:
-    """The right to fill one key, valid only on the server and in the epoch where it was acquired.
+    """The right to fill one cache key. It is valid only on the server and in the epoch where it was acquired.
 
     Attributes:
-        content: the bytes stored under the key.
-        stamp: that of the connection it was requested on; empty if the server accepts no values yet.
+        content: The bytes that are stored under the key while the lease is held.
+        stamp: Identifies the server process and cache epoch in which the lease was requested. It is empty if the server
+            accepts no values yet.
     """
 
     __slots__ = ("content", "stamp")
@@ -162,23 +178,24 @@ class FillLease:
 
 
 def stamp_of(header: bytes) -> bytes:
-    """Return the stamp in a value's header."""
+    """Return the stamp in a cached value's header, which identifies the Redis process and the cache epoch."""
     return bytes(_HEADER.unpack(header)[1])
 
 
 def pack_header(kind: bytes, stamp: bytes, fresh_until: float) -> bytes:
-    """Build a value's header. The nonce makes it unique."""
+    """Build the header of a cached value. A random nonce makes each header unique."""
     return _HEADER.pack(kind, stamp, secrets.token_bytes(4), fresh_until)
 
 
 @dataclass(slots=True)
 class CacheEntry:
-    """The result of a GET.
+    """What a cache key holds in Redis: a value, a cached absence, a reader's lease or a writer's fence.
 
     Attributes:
-        state: VALUE, NOTHING, LEASE or FENCE; empty if the key is missing or malformed.
-        fresh_until: the Unix time until which a VALUE or NOTHING is fresh; 0 if its stamp does not match.
-        header: the header of a VALUE or NOTHING, for compare-and-set.
+        state: VALUE, NOTHING, LEASE or FENCE. It is empty if the key is missing or malformed.
+        fresh_until: The Unix time until which a VALUE or NOTHING is fresh. It is 0 if the entry was stored by another
+            Redis process or in another cache epoch.
+        header: The header of a VALUE or NOTHING, which is used for compare-and-set.
     """
 
     state: bytes

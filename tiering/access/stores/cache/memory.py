@@ -24,12 +24,13 @@ COLD_FREQUENCY = 5
 
 @dataclass(frozen=True, slots=True)
 class ServerMemory:
-    """One server's memory.
+    """The memory use of one Redis server.
 
     Attributes:
-        limit_bytes: `maxmemory`; 0 if unlimited.
-        cold_share: the fraction that was idle for an hour and would be evicted first; 0 unless LRU or LFU is used.
-        evicted_keys: since the server started.
+        limit_bytes: The server's `maxmemory`, or 0 if it has no limit.
+        cold_share: The fraction of memory that is rarely read and would be evicted first. It is 0 unless the eviction
+            policy is LRU or LFU.
+        evicted_keys: The number of keys evicted since the server started.
     """
 
     server: str
@@ -41,11 +42,11 @@ class ServerMemory:
 
 @dataclass(frozen=True, slots=True)
 class CacheEntryInfo:
-    """A key's location, size and freshness.
+    """The server, size and freshness of one key's cache entry.
 
     Attributes:
-        size_bytes: including Redis overhead; 0 if there is no valid value.
-        fresh_until: a Unix time; 0 if there is no valid value.
+        size_bytes: The entry's size, including Redis overhead, or 0 if there is no valid value.
+        fresh_until: The Unix time until which the value is fresh, or 0 if there is no valid value.
     """
 
     server: str

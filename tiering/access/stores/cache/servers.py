@@ -44,7 +44,7 @@ class CacheServers:
     `url` and `epoch` are as for `CacheClient`. Bound to one event loop.
 
     Attributes:
-        only: the server, once it is known to be standalone.
+        only: The connection to the single server, once it is known that Redis is not a cluster.
     """
 
     def __init__(self, url: SecretStr | None, epoch: int) -> None:
@@ -65,7 +65,7 @@ class CacheServers:
         return iter(self._servers.values())
 
     def set_epoch(self, epoch: int) -> None:
-        """Start a new epoch on every server."""
+        """Switch every connection to a new cache epoch, which makes all values stored before invalid."""
         self._epoch = epoch
         for server in self:
             server.set_epoch(epoch)
@@ -208,9 +208,10 @@ class CacheServers:
             self._assign_slots(int(first), int(last), server)
 
     def _assign_slots(self, first: int, last: int, server: ServerConnection) -> None:
-        """Assign the slots `first` to `last` to a server in the local slot map.
+        """Assign the hash slots `first` to `last` to a server in the local slot map.
 
-        A server that replaces a lost master is treated as just started, because it may lack that master's fences.
+        A server that replaces a lost master is treated as just started, because it may lack that master's markers of
+        running writes.
         """
         assert self._slots is not None
         previous_owners = set(self._slots[first : last + 1]) - {server}

@@ -1,10 +1,11 @@
-"""Decide whether the cache can be trusted, using an epoch that the database keeps and every client polls.
+"""Decide whether the cache can be trusted, using an epoch: a counter in PostgreSQL that every client polls.
 
-A client trusts the cache for TRUST_SECONDS after it last read the epoch. A writer that cannot set its fence in Redis
-starts a new epoch instead and waits TRUST_SECONDS. By then every client has either seen the new epoch or stopped
-trusting the cache. No client uses the cache until `distrust_until`, and afterwards entries of earlier epochs have the
-wrong stamp. So the cache never returns data older than an acknowledged write, under any network partition.
-The same connection listens for unit moves (`tiering_units`).
+A client trusts the cache for TRUST_SECONDS after it last read the epoch. A writer that cannot mark its keys in Redis
+starts a new epoch instead, and waits TRUST_SECONDS. By then every client has either seen the new epoch or stopped
+trusting the cache. No client uses the cache until `distrust_until`, and afterwards the entries of earlier epochs are
+invalid. So the cache never returns data older than an acknowledged write, under any network partition.
+
+The same connection listens on the channel `tiering_units`, which announces that data has moved between tiers.
 """
 
 from __future__ import annotations
@@ -36,9 +37,10 @@ class CacheTrust:
     Start it once, in the client's event loop.
 
     Args:
-        database: the ledger's database.
-        epoch_changed: called with each new epoch.
-        units_moved: called when units have moved, or may have while the client was not listening.
+        database: The database that holds Tiering's metadata.
+        epoch_changed: A function that is called with each new epoch.
+        units_moved: A function that is called when data has moved between tiers, or may have while the client was not
+            listening.
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class CacheTrust:
         return True
 
     async def start(self, seconds: float) -> None:
-        """Start listening, and wait up to `seconds` for the first confirmation."""
+        """Start polling PostgreSQL for the cache epoch, and wait up to `seconds` for the first answer."""
         self._task = asyncio.get_running_loop().create_task(self._listen())
         try:
             async with asyncio.timeout(seconds):
@@ -149,7 +151,7 @@ class CacheTrust:
         Concurrent calls share one update. Only the first call of an outage waits TRUST_SECONDS.
 
         Raises:
-            StoreUnavailable: the ledger database is down too, so the write must not proceed.
+            StoreUnavailable: The database with Tiering's metadata is down too, so the write must not proceed.
         """
         if self.is_bypassed(time.monotonic(), seconds):
             return

@@ -58,11 +58,13 @@ class _PendingAppend:
 
 
 class WriteJournal:
-    """A journal directory held by this process. Bound to one event loop; a background thread does the writing.
+    """A journal of buffered writes: a directory on local disk that this process has locked.
+
+    It is bound to one event loop, and a background thread does the writing.
 
     Attributes:
-        name: the permanent ID under which the database stores the journal's flushed position.
-        is_long: there are several segments, so `release` may be able to delete some.
+        name: The journal's permanent ID, under which the database records how far it has been flushed.
+        is_long: Whether there are several segment files, so that `release` may be able to delete some.
     """
 
     def __init__(self, directory: Path, lock: int) -> None:
@@ -275,7 +277,7 @@ class WriteJournal:
 
 _held_journals: weakref.WeakSet[WriteJournal] = weakref.WeakSet()
 _opening = threading.Lock()
-"""Held while a lock file is open but not yet in `_held_journals`. A fork waits for it."""
+"""Held while a journal's lock file is open but not yet in `_held_journals`. A fork waits for this lock."""
 
 
 def _drop_parents_journals() -> None:

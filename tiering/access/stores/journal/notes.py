@@ -17,10 +17,14 @@ from tiering.process.files import replace_file
 NOTES_MAX = 4096
 
 NoteKind = Literal["flush", "transaction", "documents", "horizon"]
-"""flush: the ID of a transaction in which the journal's writer advances the position, noted before its commit.
-transaction: the same for a replay, or for a part of a record.
-documents: the last record whose documents are stored.
-horizon: the ID of the last `flush` that the database has, noted before a replay."""
+"""The kinds of entry in a journal's `notes` file.
+
+- `flush`: the ID of a transaction in which the journal's own process advances its position. It is noted before the
+  commit.
+- `transaction`: the same for a transaction of a replay, or for one that writes only part of a record.
+- `documents`: the number of the last record whose documents are stored in MongoDB.
+- `horizon`: the ID of the last `flush` transaction that the database has. It is noted before a replay.
+"""
 
 
 class FlushNotes:

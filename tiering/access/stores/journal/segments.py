@@ -32,12 +32,12 @@ _SEARCHED_TIMES = 16
 
 @dataclass(frozen=True, slots=True)
 class JournalSegment:
-    """A parsed segment.
+    """The parsed contents of one segment file of the write journal.
 
     Attributes:
-        records: the intact (number, payload) pairs, in order.
-        torn_at: the offset of a torn last record, if any.
-        damaged: the offsets at which damage starts.
+        records: The intact records as (number, payload) pairs, in order.
+        torn_at: The offset of a last record that was only partly written, if there is one.
+        damaged: The offsets at which damaged data starts.
     """
 
     records: list[tuple[int, bytes]]
