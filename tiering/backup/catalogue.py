@@ -202,11 +202,18 @@ class Catalogue:
     _has_warned: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
 
     def for_one_check(self) -> Catalogue:
-        """Return a copy of the catalogue for use during a single backup check; see `Vault.for_one_check`."""
+        """Return a copy of the catalogue that remembers which objects it has verified, for one check of a backup.
+
+        The check can then avoid downloading an object twice.
+        """
         return self._share_records_with(replace(self, vault=self.vault.for_one_check()))
 
     def for_reports(self) -> Catalogue:
-        """Return a copy of the catalogue that reports every backup as FAILED unless it counts as recoverable."""
+        """Return a copy of the catalogue that treats doubtful backups as FAILED, for use in status reports.
+
+        A backup is doubtful if its test restore failed, or if it may share the fault of a backup whose test restore
+        failed.
+        """
         return self._share_records_with(replace(self, assumes_bad=True))
 
     def _share_records_with(self, catalogue: Catalogue) -> Catalogue:
