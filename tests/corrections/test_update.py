@@ -218,6 +218,19 @@ def test_an_interrupted_update_whose_rows_were_erased_blocks_no_other(site):
     assert mark(site, "person = 'bert'")["row_count"] == 2
 
 
+def test_reconcile_reports_a_lost_conversion_as_a_conversion(site):
+    site.fill(TABLE, (HOT, COLD))
+    site.ok("convert", TABLE, "--set", "note = upper(note)")
+    [rewritten] = [key for key in site.lake_keys(f"lake/{TABLE}/") if "-g2-" in key]
+    site.destroy_object(rewritten)
+
+    done = site.tiering("reconcile", "--json")
+
+    assert done.code == 3
+    assert "values from before conversion" in done.out
+    assert "run the delete again" not in done.out
+
+
 @pytest.mark.parametrize("has_trash", [True, False])
 def test_reconcile_repeats_an_update_on_an_older_copy_or_says_that_it_cannot(site, has_trash):
     site.fill(TABLE, (HOT, COLD))

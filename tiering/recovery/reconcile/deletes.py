@@ -42,33 +42,31 @@ def repeat_revived_deletes(run: ReconcileRun) -> None:
                 _repeat_or_report(run, move, has_older_hot_rows)
 
 
-def describe_revived_delete(number: int, *, is_update: bool = False) -> str:
-    """Return the report text for a delete or update that an older copy undid, and that could not be repeated."""
-    if is_update:
-        return (
-            f"has values from before update {number} again, because that copy is older; correct the rows of this "
-            "time range"
-        )
+def describe_revived_delete(number: int, name: str = "delete") -> str:
+    """Return the report text for a delete, update or conversion that was lost when an older copy was restored."""
+    if name != "delete":
+        hint = "correct the rows of this time range"
+        return f"has values from before {name} {number} again, because that copy is older; {hint}"
     return f"has the rows of delete {number} again, because that copy is older; run the delete again"
 
 
 def _repeat_or_report(run: ReconcileRun, move: MoveRecord, has_older_hot_rows: bool) -> None:
     number = move.correction.number
-    is_update = move.kind is MoveKind.UPDATE
-    name = f"{'update' if is_update else 'delete'} {number}"
+    noun = "conversion" if move.kind is MoveKind.CONVERT else move.kind.name.lower()
+    name = f"{noun} {number}"
+    is_done = False  # a conversion saves no rows from which it could be repeated
     try:
-        if is_update:
+        if move.kind is MoveKind.UPDATE:
             is_done = repeat_update(run.stores, run.dataset, move, run.now, run.actor)
-        else:
+        elif move.kind is MoveKind.DELETE:
             is_done = repeat_delete(
                 run.stores, run.dataset, move, run.now, run.actor, has_older_hot_rows=has_older_hot_rows
             )
     except (errors.PermanentError, errors.VerificationError) as exc:  # such as a legal hold
         log.warning("%s not repeated unit=%s cause=%s", name, move.unit.name, exc.cause)
-        is_done = False
     if is_done:
         run.report_repair(move.unit, f"{name} is applied to that copy again")
         return
-    run.report_repair(move.unit, describe_revived_delete(number, is_update=is_update))
+    run.report_repair(move.unit, describe_revived_delete(number, noun))
     deleted_count = move.details.superseded.row_count - move.row_count if move.details.superseded else 0
     run.report_loss(move.unit, max(1, deleted_count), OLDER_COPY, is_final=True, is_substitution=True)
