@@ -1,7 +1,8 @@
-"""Load data into the hot tier in bulk.
+"""Load data into the hot tier in bulk, from files or from another database.
 
-Start with files/, which implements `tiering load`. Two modules also serve `tiering adopt`: documents.py writes the
-documents that a dataset lacks, and cache_invalidation.py invalidates what clients have cached of the loaded rows.
+Start with files/, which implements `tiering load`. Two modules also serve `tiering adopt`, the migration from
+TradingAgents-CN. documents.py writes the documents that a collection lacks, and cache_invalidation.py removes outdated
+copies of the loaded rows from the Redis cache.
 """
 
 from lazy_loader import attach_stub

@@ -1,4 +1,4 @@
-"""Invalidate what the application clients have cached of rows that were loaded or migrated."""
+"""Remove rows from the clients' Redis cache after a bulk load or a migration has changed them in the database."""
 
 from __future__ import annotations
 
@@ -22,13 +22,15 @@ from tiering.stores.postgres.connection import fetch
 log = logging.getLogger(__name__)
 
 ROWS_MAX = 20_000
-"""The most rows whose keys are invalidated one by one. A larger change invalidates the whole cache."""
+"""The maximum number of rows whose cache keys are deleted one by one. A larger change clears the whole cache."""
 
 KEYS_AT_ONCE = 2000
 
 
 class ChangedKeys:
-    """The cache keys of the rows that are being written. `keys` is None if the whole cache must be invalidated."""
+    """Collects the cache keys of the rows that a load writes. `keys` is None if the whole cache must be cleared
+    instead.
+    """
 
     def __init__(self, dataset: Dataset, rows_max: int) -> None:
         self.dataset = dataset
@@ -66,9 +68,9 @@ def invalidate_on_exit(stores: Stores, dataset: Dataset) -> Iterator[ChangedKeys
 
 
 def primary_key(connection: Connection, table: str) -> list[str]:
-    """Return the columns of a hot table's primary key in its own order, which is that of the rows' cache keys.
+    """Return the columns of a table's primary key, in the order in which their values appear in a row's cache key.
 
-    Empty if `row_key` cannot build the keys of this table.
+    Return an empty list if cache keys cannot be built for this table.
     """
     statement = """SELECT a.attname, a.atttypid = ANY(%s::regtype[])
                    FROM pg_index i JOIN unnest(i.indkey) WITH ORDINALITY k(attnum, place) ON true

@@ -1,4 +1,7 @@
-"""Compare documents with a document dataset and write the differences. Documents keep their `_id`."""
+"""Compare incoming MongoDB documents with those stored in any tier, and write the missing or changed ones.
+
+`tiering load` and `tiering adopt` use this. Documents keep their `_id`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,9 @@ DocumentSpan = tuple[datetime, datetime]
 
 
 class DocumentMatch(Enum):
-    """How a source document compares with the stored one."""
+    """The result of comparing an incoming document with the stored document of the same `_id`: same, different or
+    missing.
+    """
 
     SAME = "same"
     DIFFERENT = "different"
@@ -64,7 +69,11 @@ def write_documents(
     existing: Mapping[str, bytes],
     wanted: frozenset[DocumentMatch],
 ) -> int:
-    """Write the documents whose comparison result is in `wanted`, and return their number."""
+    """Write documents to the hot collection, and return how many were written.
+
+    `wanted` says which to write: for example, only those that are missing from `existing`, the hashes of the stored
+    documents.
+    """
     hot = hot_collection(stores, dataset)
     written = 0
     with invalidate_on_exit(stores, dataset) as changed_keys:
@@ -81,9 +90,9 @@ def write_documents(
 
 
 def _allow_replacement(stores: Stores, dataset: Dataset, documents: Sequence[bytes]) -> None:
-    """Record in the ledger that these documents completely replace their moved versions.
+    """Record that these documents completely replace their older versions in the warm or cold tier.
 
-    A field that the source has dropped then does not count as a conflict.
+    Otherwise a field that exists only in the older version would be reported as a conflict.
     """
     if documents and dataset.late == "complete":
         with stores.warm.transaction("replace documents of", dataset.name) as connection:

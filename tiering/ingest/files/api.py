@@ -58,11 +58,11 @@ class Loaded:
     """The row counts of a load.
 
     Attributes:
-        inserted: rows whose key was in no tier.
-        unchanged: identical rows that already existed, or that the file repeats.
-        skipped: conflicting rows that were left out (`on_conflict="skip"`).
-        replaced: conflicting rows that replaced a row (`on_conflict="replace"`).
-        late: the inserted and replaced rows of units that have left the hot tier. The next merge takes them there.
+        inserted: The number of rows whose key did not exist in any tier.
+        unchanged: The number of rows that already existed with the same values, or that the file repeats.
+        skipped: The number of conflicting rows that were left out (`on_conflict="skip"`).
+        replaced: The number of conflicting rows that replaced a stored row (`on_conflict="replace"`).
+        late: How many of the written rows belong to time ranges that were already moved. A later run moves them too.
     """
 
     dataset: str
@@ -81,7 +81,9 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True)
 class LoadedFile(Loaded):
-    """The counts of a load, and the whole hours `[begin, end)` that contain its rows; None if those are unknown."""
+    """The row counts of a loaded file, and the time range `[begin, end)` of its rows in whole hours, if that is
+    known.
+    """
 
     begin: datetime | None = None
     end: datetime | None = None
@@ -89,7 +91,9 @@ class LoadedFile(Loaded):
 
 @dataclass(frozen=True, slots=True)
 class ValidatedTable:
-    """A validated table. `stamp` is the size and modification time of its file when it was validated."""
+    """A table from an input file that has passed validation. `stamp` is the file's size and modification time at that
+    point.
+    """
 
     reader: TableReader
     summary: ValidationSummary
@@ -106,7 +110,9 @@ def load_file(
     on_conflict: str = "refuse",
     progress: Progress = ignore_progress,
 ) -> Loaded:
-    """Validate and load a file, without checking the units of its amounts. See `validate_file` and `load`."""
+    """Validate a file and load it into a dataset. This skips the check that trade amounts fit the volumes and
+    prices.
+    """
     notation = Notation(zone=require_zone(zone) if zone else None)
     tables = validate_file(
         path,
@@ -153,7 +159,9 @@ def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
 
 
 def is_vendor_news(path: Path) -> bool:
-    """Return whether a JSON file has a vendor's news, rather than an export of a collection."""
+    """Return whether a JSON file contains news articles from a data vendor, rather than an export of a MongoDB
+    collection.
+    """
     with map_file_errors(path), open_decompressed(path) as stream:
         return not has_export_keys(bytes(stream.read(SNIFFED_BYTES)).decode("utf-8", "replace"))
 
@@ -205,7 +213,9 @@ def validate_file(
 
 
 def name_timeframes(stores: Stores, tables: Sequence[ValidatedTable]) -> list[ValidatedTable]:
-    """Return the tables with timeframes given in minutes, such as `60`, read as names like `1h` (minute_bars.py)."""
+    """Return the tables with numeric timeframes replaced by names, so that a bar length of `60` minutes is stored as
+    `1h`.
+    """
     named_tables = []
     for table in tables:
         hours = _hourly_counts(table.summary)
@@ -255,13 +265,15 @@ def validate_files(
 
 
 def count_units(stores: Stores, tables: Sequence[ValidatedTable]) -> int:
-    """Count the units, and therefore partitions, that the rows of these tables belong to."""
+    """Count the time ranges, and therefore the partitions, that the rows of these tables fall into."""
     dataset = require_dataset(stores, tables[0].reader.target.name)
     return len({unit_bounds(instant, dataset.unit) for instant in rows_by_hour(tables)})
 
 
 def rows_by_hour(tables: Sequence[ValidatedTable]) -> dict[datetime, int]:
-    """Count the rows of these tables by hour, leaving out a table with times that only PostgreSQL can parse."""
+    """Count the rows of these tables by hour. A table is left out if some of its times can only be parsed by
+    PostgreSQL.
+    """
     counts = Counter[int]()
     for table in tables:
         if table.summary.hours is not None:
@@ -328,7 +340,9 @@ def load_user_file(
     zone: str | None,
     on_conflict: str,
 ) -> LoadedFile:
-    """Load a file with every check, and log the rows that are past their retention. See `tasks.public.load_file`."""
+    """Validate and load one file for a user's own Prefect flow. Log a warning about rows that are past their
+    retention.
+    """
     if on_conflict not in CONFLICTS:
         hint = f"Use one of {', '.join(CONFLICTS)}."
         raise errors.BadArgument("load", str(path), f"{on_conflict!r} is not a valid value for on_conflict", hint)
@@ -352,7 +366,10 @@ def _with_range(loaded: Loaded, tables: Sequence[ValidatedTable]) -> LoadedFile:
 
 
 def dry_run_load(stores: Stores, tables: Sequence[ValidatedTable], on_conflict: str) -> tuple[Loaded, list[str]]:
-    """Simulate loading the tables in order, and return the row counts and any notes. Raises like `load`."""
+    """Simulate loading the tables without changing any data, and return the row counts and any notes for the user.
+
+    Invalid or conflicting rows raise SchemaMismatch, as in a real load.
+    """
     dataset = require_dataset(stores, tables[0].reader.target.name)
     if tables[0].reader.target.is_collection:
         return _load_collection(stores, dataset, tables, on_conflict, None), []
@@ -409,7 +426,11 @@ def _hours_to_timestamps(hours: Mapping[int, int]) -> dict[datetime, int]:
 def _load_directly(
     stores: Stores, connection: Connection, dataset: Dataset, table: ValidatedTable, subject: str, progress: Progress
 ) -> int | None:
-    """Copy the rows directly into the hot table. Return None if they need `load_staged`."""
+    """Copy a file's rows straight into the application's table, and return their number.
+
+    Return None if the rows must go through a staging table instead, for example because some belong to moved time
+    ranges.
+    """
     summary = table.summary
     inputs = table.reader.matched.inputs
     if summary.hours is None or not are_exact(mapping.pg_type for mapping in inputs):

@@ -20,7 +20,9 @@ _TABLE = "pg_temp.changed_rows"
 def record_changed_rows(
     connection: Connection, changed: ChangedKeys, readers: Sequence[TableReader], row_count: int
 ) -> None:
-    """Add the cache keys of a file's rows to `changed`, after the open transaction has loaded `row_count` rows."""
+    """Add the Redis cache keys of a file's rows to `changed`. Call this after the open transaction has loaded the
+    rows.
+    """
     hot = changed.dataset.hot_table
     key = primary_key(connection, hot)
     columns = [name for name, _, _ in partitions.described_columns(connection, hot) if name in (*key, *KEY_INPUTS)]

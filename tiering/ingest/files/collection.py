@@ -90,9 +90,10 @@ def load_documents(
 def _read_documents(
     dataset: Dataset, readers: Sequence[TableReader], kept: Mapping[str, bytes]
 ) -> Iterator[tuple[datetime, dict[str, Any]]]:
-    """Yield each distinct document with its time. At the end of a table, raise SchemaMismatch for its bad rows.
+    """Convert the rows of the input tables to documents, and yield each distinct document with its time.
 
-    `kept` has the digests of the stored documents that are not to be replaced.
+    `kept` has the hashes of the stored documents that must not be replaced. Invalid rows raise SchemaMismatch at the
+    end of their table.
     """
     digests: dict[object, bytes] = {}
     for reader in readers:

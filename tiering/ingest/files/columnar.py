@@ -24,7 +24,7 @@ ARROW_FILE = b"ARROW1"
 ARROW_STREAM = b"\xff\xff\xff\xff"
 FEATHER_1 = b"FEA1"
 TICKS_BELOW = 2_048
-"""From this price on, 32-bit floats are so coarse that decimal prices look like binary fractions."""
+"""Above this price, 32-bit floats are so coarse that decimal prices cannot be told apart from binary fractions."""
 
 GROUP_BYTES_MAX = 64 << 20
 CAUTIOUS_ROWS = 16
@@ -91,7 +91,9 @@ def _split_large_batch(batch: Any) -> Iterator[Any]:
 
 
 def arrow_sheet(path: Path, start: bytes, encoding: str) -> Sheet:
-    """Open a Feather file or an Arrow IPC stream, given its first bytes. Rows are numbered as in `parquet_sheet`."""
+    """Open a Feather file or an Arrow IPC stream, given its first bytes. Row numbers start at 1, and serve as line
+    numbers.
+    """
 
     def open_batches(file: Any) -> tuple[Any, Iterator[Any]]:
         if start.startswith(ARROW_STREAM):
@@ -130,7 +132,9 @@ def _make_sheet(
 
 
 def sheet_texts(sheet: Sheet, name: str, array: Any, pg_type: str) -> Any:
-    """Like `as_text`, but raise SchemaMismatch, with the names of the sheet and the column."""
+    """Convert an Arrow column to text. If that is impossible, raise SchemaMismatch with the sheet's and column's
+    names.
+    """
     try:
         return array if array.type == pa.string() else as_text(array, pg_type, sheet.encoding)
     except ParseError as exc:

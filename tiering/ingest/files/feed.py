@@ -20,7 +20,7 @@ from tiering.stores.postgres.connection import column_list, execute, map_errors,
 READ_BYTES = 1 << 20
 
 Progress = Callable[[int], None]
-"""Called with the rows read since the last call."""
+"""A progress callback. It receives the number of rows that were read since the last call."""
 
 Chunks = Generator[bytes, None, None]
 
@@ -43,14 +43,17 @@ def copy_in(
 def try_copy_in(
     connection: Connection, subject: str, table: Any, reader: TableReader, columns: Sequence[str], progress: Progress
 ) -> int | None:
-    """Like `copy_in`, but on an invalid value or a duplicate key, undo the copy and return None."""
+    """Copy a file's parsed rows into a table. On an invalid value or a duplicate key, undo the copy and return None."""
     return _try_copy(connection, subject, table, columns, _prefetch_chunks(_as_csv(reader, columns, progress)))
 
 
 def try_copy_raw(
     connection: Connection, subject: str, table: Any, reader: TableReader, stream: BinaryIO, rows: int
 ) -> int | None:
-    """Like `try_copy_in`, but send the file's own bytes. Also undo the copy unless it loads exactly `rows` rows."""
+    """Send a file's unparsed bytes to PostgreSQL's COPY, which is the fastest way to load it.
+
+    If COPY fails, or does not load exactly `rows` rows, undo the copy and return None.
+    """
     columns = [item.column for item in sorted(reader.matched.inputs, key=lambda item: item.positions)]
     with stream:
         return _try_copy(connection, subject, table, columns, _read_chunks(stream), rows)

@@ -31,7 +31,9 @@ KNOWN_SUFFIXES = frozenset(
 
 EXPANSION_MAX = 200
 EXPANDED_BYTES_MAX = 256 << 20
-"""A file that decompresses beyond both limits is rejected as a decompression bomb; loading it would take hours."""
+"""The size limit for decompressed input. A file is rejected as a decompression bomb if it also exceeds the ratio
+limit.
+"""
 
 PARTIAL_SUFFIXES = (".part", ".partial", ".crdownload", ".download")
 
@@ -77,7 +79,7 @@ def codec_named(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _OpenOptions:
-    """The arguments of `open_sheets`."""
+    """The user's options for opening an input file, such as its encoding and the worksheets to read."""
 
     encoding: str
     names: Sequence[str]

@@ -31,7 +31,7 @@ from tiering.model.text import plural
 
 PIECE_BYTES = 1 << 20
 VALUE_BYTES_MAX = 64 << 20
-"""The size limit of one value. Anything larger is not a row."""
+"""The maximum size of one JSON value. A larger value is rejected, because it cannot be a single row."""
 
 _SPACES = " \t\r\n,\ufeff"
 

@@ -35,9 +35,10 @@ SAMPLE_ROWS = 2_000
 def match_sheet(
     sheet: Sheet, target: LoadTarget, options: ColumnOptions, notation: Notation, questions: list[Question]
 ) -> tuple[TableReader, Batch | None]:
-    """Match a sheet's columns to the dataset's, and return a reader and a sample of the first rows.
+    """Match an input table's columns to the dataset's columns. Return a reader, and a sample of the first rows.
 
-    The reader's value formats and units are not inferred yet. Raises like `match_columns`.
+    The reader's number formats, date formats and units are inferred later. Raises SchemaMismatch if the columns do not
+    match.
     """
     sheet, layout = _find_records(sheet, target, options, questions)
     constants = {column: value for column, value in options.constants.items() if value != placeholder(column)}
@@ -130,7 +131,9 @@ def _ask_for_constants(suggested: dict[str, str]) -> Question:
 
 
 def _renamed_columns(mapping: ColumnMapping, options: ColumnOptions) -> dict[str, str]:
-    """Return a "read from …" note for each column that was matched through a vendor's different name for it."""
+    """Return a note for the user about each dataset column that is read from a file column with a vendor-specific
+    name.
+    """
     unmapped = options.found.keys() - {target.partition("*")[0] for target in options.maps.values()}
     return {
         item.column: f"read from {item.origin}"

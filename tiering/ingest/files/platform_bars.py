@@ -32,7 +32,10 @@ NUMBERS = ("low", "high", "volume", "amount")
 
 
 def has_row_units(reader: TableReader) -> bool:
-    """Return whether a table is a TradingAgents-CN export of bars whose units and vendor no option overrides."""
+    """Return whether a table is an export of TradingAgents-CN's price bars whose units must be inferred row by row.
+
+    That is not necessary if the user's options already give the units and the vendor.
+    """
     mapping = reader.matched
     if not (mapping.source and mapping.source.name == "platform" and all(map(mapping.input_for, NAMES))):
         return False

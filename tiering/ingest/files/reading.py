@@ -51,18 +51,20 @@ class LoadTarget:
 
     @property
     def is_collection(self) -> bool:
-        """Whether the rows become documents."""
+        """Whether the destination is a MongoDB collection, so that each row becomes a document."""
         return bool(self.paths)
 
     @property
     def required(self) -> set[str]:
-        """The NOT NULL columns."""
+        """The names of the destination's NOT NULL columns."""
         return {name for name, _, is_required in self.table if is_required}
 
 
 @dataclass(frozen=True, slots=True)
 class RowUnits:
-    """The per-row units of one batch: an array of multipliers for each column, and an array of `source` values."""
+    """The units of each row in a batch: an array of multipliers for each column, and an array of values for
+    `source`.
+    """
 
     factors: Mapping[str, Any]
     sources: Any
@@ -70,13 +72,13 @@ class RowUnits:
 
 @dataclass(frozen=True, slots=True)
 class TableReader:
-    """Reads one table of a file with a fixed column mapping and notation.
+    """Reads and parses one table of an input file, with a fixed column mapping and fixed number and date formats.
 
     Attributes:
-        inferred: dataset column → a description of what was inferred about its values.
-        passes: time column → the result of `_resolve_repeated_hours`, once a repeated hour has needed it.
-        row_units: finds the units in a batch of raw rows, if they differ from row to row.
-        has_vendor_layout: statements, indicators or news that are not in the dataset's own columns.
+        inferred: For each dataset column, a description of what was inferred about its values.
+        passes: For each time column, which lines fall in the second occurrence of an hour repeated by daylight saving.
+        row_units: A function that returns the units for a batch of rows, if the units differ from row to row.
+        has_vendor_layout: Whether the file has financial statements, indicators or news in a vendor's own columns.
     """
 
     sheet: Sheet

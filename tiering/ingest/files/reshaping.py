@@ -18,7 +18,10 @@ _REVISION_KEY = ("ts_code", "end_date", "f_ann_date", "ann_date", "report_type")
 def transpose_statement(
     sheet: Sheet, columns: statements.PeriodColumns, options: ColumnOptions, questions: list[Question]
 ) -> tuple[Sheet, SheetLayout]:
-    """Turn each period's column into a row, whose line number is the number of that column."""
+    """Transpose a financial statement that has one column per period, so that each period becomes a row.
+
+    A row's line number is the number of its original column.
+    """
     heading = sheet.head[columns.header_row]
     items: list[Sequence[str | None]] = []
     for line, cells in _read_rows(sheet, SheetLayout(heading, columns.header_row + 1)):

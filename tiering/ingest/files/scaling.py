@@ -106,9 +106,10 @@ class _Scales:
                 raise self._unit_error(cause, ["volume"], f"; N = {lots} keeps the lots")
 
     def from_prices(self) -> Question | None:
-        """Infer the units of Chinese volumes and amounts from their ratio, which is the average price.
+        """Infer the units of Chinese volumes and amounts from their ratio, which must be the average price.
 
-        Return a question if they contradict the source's: prices that are adjusted about tenfold fit other units.
+        Return a question for the user if the result contradicts the vendor's usual units, because adjusted prices can
+        mislead.
         """
         unknown = [column for column in TRADED if column not in self.factors]
         if not self._is_chinese or self._contract or not unknown:
@@ -143,9 +144,10 @@ class _Scales:
         return Question(cause, options, f"Use {adjusted} for adjusted prices, or {converted} for converted units.")
 
     def ask_about_figures(self) -> Question | None:
-        """Return a Question if the unit of a financial statement's figures is unclear.
+        """Return a question for the user if it is unclear whether a financial statement is in units, thousands or
+        millions.
 
-        Web pages state the unit outside the table.
+        Web pages often state the unit outside the table.
         """
         reader = self._reader
         unknown = [column for column in statements.FIGURES if column in self._numbers and column not in self.factors]
@@ -165,7 +167,9 @@ class _Scales:
         return Question(cause, options, "The multiplier is 1 for single units, and 1000000 for millions.")
 
     def ask_about_convention(self) -> Question | None:
-        """Return a Question if neither the prices nor the vendor's convention determine the units of Chinese bars."""
+        """Return a question for the user if neither the prices nor the vendor reveal the units of Chinese volumes and
+        amounts.
+        """
         source = self._reader.matched.source
         if not source or not self._is_chinese or self._contract or self._convention_holds(source):
             return None

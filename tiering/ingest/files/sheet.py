@@ -82,7 +82,9 @@ class Sheet:
 
 
 def select_members(path: Path, members: Sequence[str], names: Sequence[str]) -> list[str]:
-    """Return the members that `--sheet` names, or all if it names none. Raises BadArgument for an unknown name."""
+    """Return the worksheets or archive members that `--sheet` names, or all of them. Raises BadArgument for an unknown
+    name.
+    """
     if unknown := [name for name in names if name not in members]:
         hint = (
             f"Use one of {', '.join(members)}."

@@ -39,7 +39,7 @@ from tiering.stores.postgres.times import as_timestamptz
 PROBLEMS_SHOWN = 20
 STAGES = ("loaded_in_part", "loaded_text", "loaded_twice", "loaded", "repeated", "stored", "met")
 WITHOUT_EQUALITY = ("json", "jsonpath", "xml", "point", "polygon", "path", "box", "circle", "line")
-"""Types whose values are compared as text."""
+"""The PostgreSQL types that have no equality operator. Their values are compared as text."""
 
 
 @dataclass(slots=True)
@@ -66,7 +66,10 @@ def load_staged(
     on_conflict: str,
     dry_run: DryRun | None = None,
 ) -> dict[str, int]:
-    """Load a table in the open transaction, and return the counts for `Loaded`. Raises like `api.load`."""
+    """Load one input table through a temporary staging table, in the open transaction, and return the row counts.
+
+    Raises SchemaMismatch, with line numbers, if rows are invalid, duplicated or in conflict with stored rows.
+    """
     types = {field.column: field.pg_type for field in reader.matched.inputs}
     rows = _stage_typed_rows(connection, reader, types, subject) if are_exact(types.values()) else None
     if rows is None:
@@ -221,7 +224,7 @@ def _deduplicate_rows(connection: Connection, subject: str, dataset: Dataset, ty
 
 
 def _staged_periods(connection: Connection, dataset: Dataset) -> list[datetime]:
-    """List the hours or days of the staged rows."""
+    """List the distinct hours or days of the rows in the staging table."""
     period = partitions.period_start(sql.Identifier(dataset.time_column), dataset)
     select = sql.SQL("SELECT DISTINCT {} FROM pg_temp.loaded WHERE {}")
     return [at for (at,) in fetch(connection, select.format(period, partitions.dated_condition(dataset)))]
@@ -247,9 +250,9 @@ def _lock_moved_ranges(stores: Stores, connection: Connection, dataset: Dataset)
 
 
 def has_late_rows(stores: Stores, connection: Connection, dataset: Dataset, hours: Iterable[datetime]) -> bool:
-    """Return whether any of these hours was moved out of the hot tier, even partly.
+    """Return whether rows from any of these hours have been moved out of the hot tier.
 
-    Takes a lock that blocks further moves until the transaction ends.
+    This takes a lock that blocks further moves until the transaction ends.
     """
     moved_ranges = _lock_moved_ranges(stores, connection, dataset)
     return any(overlaps_any(hour, hour + timedelta(hours=1), moved_ranges) for hour in hours)
@@ -350,7 +353,7 @@ def _write_hot_table(connection: Connection, statement: sql.Composable) -> None:
 
 
 def _earlier_rows(connection: Connection, dataset: Dataset) -> str:
-    """Return the table of the rows that a dry run would have written so far. It lasts as long as the connection."""
+    """Return the temporary table with the rows that a dry run would have written so far, from earlier files."""
     if not fetch_value(connection, "SELECT to_regclass('pg_temp.earlier')"):
         create = "CREATE TEMP TABLE earlier AS TABLE {} WITH NO DATA; CREATE UNIQUE INDEX ON pg_temp.earlier ({})"
         execute_format(connection, create, partitions.hot_parent(dataset), column_list(dataset.key))

@@ -248,7 +248,9 @@ def _parse_block(block: bytes, name: str, separator: str, line: int, width: int)
 
 
 def _require_utf8(block: bytes, name: str, line: int, has_utf8: bool) -> None:
-    """Refuse a block that is not UTF-8. `has_utf8` says that earlier blocks had special characters in UTF-8."""
+    """Raise an error if a block of the file is not valid UTF-8. `has_utf8` says whether earlier blocks had non-ASCII
+    UTF-8.
+    """
     try:
         if not block.isascii():
             block.decode()

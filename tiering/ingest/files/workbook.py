@@ -19,7 +19,7 @@ from tiering.ingest.files.plan.columns import is_figure
 from tiering.ingest.files.sheet import HINT, Batch, Sheet, batches_of, select_members, take_head
 
 CELLS_MAX = 3_000_000
-"""The limit for all worksheets together: about 250,000 bars, which take 400 MB."""
+"""The maximum number of cells in all worksheets together. That is about 250,000 price bars, which take 400 MB."""
 
 DECOMPRESSED_BYTES_MAX = 512 << 20
 XLS_BYTES_MAX = 128 << 20

@@ -18,7 +18,7 @@ import numpy as np
 
 FITTING_SHARE = 0.75
 SLACK = 1.01
-"""The share of bars that must fit a power of ten, and how closely. Small amounts in large units are rounded."""
+"""The tolerance factor within which a bar's average price must fit its price range. It allows for rounded amounts."""
 
 CLOSE_SLACK = 1.03
 """The tolerance factor around the close, used as the price range of bars that have no high and low."""
@@ -43,12 +43,12 @@ _STOCK = re.compile(r"(\d{4,5}|(00|30|60|68)\d{4})(\.[A-Z]+)?")
 
 @dataclass(frozen=True, slots=True)
 class PriceMismatch:
-    """How amount / volume differs from the prices.
+    """Describes how the average price of the bars (amount divided by volume) differs from their quoted prices.
 
     Attributes:
-        ratio: the median of amount / volume / price.
-        power: the power of ten that fits most bars; 0 if none does.
-        price: the median price.
+        ratio: The median of the average price divided by the quoted price.
+        power: The power of ten that explains the difference for most bars, or 0 if none does.
+        price: The median quoted price.
     """
 
     ratio: float
@@ -62,12 +62,14 @@ class PriceMismatch:
 
     @property
     def small_column(self) -> str:
-        """The column that is too small, if the other is right."""
+        """The name of the column, volume or amount, whose values are too small if the other column is correct."""
         return "volume" if self.ratio > 1 else "amount"
 
     @property
     def unit_name(self) -> str:
-        """The unit of `small_column` that would explain the difference."""
+        """The name of the unit, such as thousands, that would explain the difference if the too small column used
+        it.
+        """
         return _UNIT_NAMES.get(abs(self.power), f"units of {10 ** abs(self.power):,}")
 
     def is_wrong_unit(self, symbols: Sequence[str], *, counts_shares: bool) -> bool:

@@ -29,7 +29,9 @@ VENDORS = {
     "akshare": (LOTS, SHARES),
     "tushare": (SHARES, TUSHARE_RAW, BarUnits(100, 1, is_adjusted=False)),
 }
-"""Vendor → the units that its Chinese bars can have. The platform's current version writes the first."""
+"""For each data vendor, the units that its Chinese price bars can have. TradingAgents-CN now writes the first of
+them.
+"""
 
 OTHER_VENDORS = (SHARES, LOTS, BarUnits(100, 1000), BarUnits(1, 1000))
 
@@ -43,7 +45,9 @@ NEWEST_BARS = 5
 RECENT = timedelta(days=35)
 ADJUSTED_SLACK = 3.0
 UNADJUSTED_SLACK = 1.1
-"""The factor by which the average price may miss the range. Even a `RECENT` bar can be adjusted for a split."""
+"""The factor by which a bar's average price may lie outside its price range. Even a new bar can be adjusted for a
+split.
+"""
 
 
 class BarSample(NamedTuple):
@@ -62,7 +66,9 @@ class BarSample(NamedTuple):
 
     @property
     def batch(self) -> Hashable:
-        """The key of the bar's write batch: its symbol, vendor, period and the hour in which it was written."""
+        """A key that groups the bars which were written together: the same symbol, vendor and period, in the same
+        hour.
+        """
         return self.symbol, self.vendor, self.period, self.written and self.written.timestamp() // 3600
 
     @property
@@ -81,20 +87,25 @@ class BarSample(NamedTuple):
         return self.written is not None and self.written.date() - self.day <= RECENT
 
     def fits_units(self, units: BarUnits, *, any_adjustment: bool = False) -> bool:
-        """Return whether these units put the average price near the range or, with `any_adjustment`, above it."""
+        """Return whether, in these units, the bar's average price lies near its price range.
+
+        With `any_adjustment`, a higher average is accepted too, because old prices may have been adjusted downwards.
+        """
         average = self.amount * units.amount / (self.volume * units.volume)
         slack = ADJUSTED_SLACK if units.is_adjusted else UNADJUSTED_SLACK
         return self.low / slack <= average and (average <= self.high * slack or (any_adjustment and units.is_adjusted))
 
 
 Batches = Mapping[Hashable, BarUnits | None]
-"""Write batch → its units, or None if they are uncertain."""
+"""Maps each group of bars that were written together to its units, or to None if the units are uncertain."""
 
 
 def decide_batches(read: Callable[[], Iterable[BarSample]]) -> Batches:
-    """Determine the units of each write batch that contains a bar whose units are not evident from the bar alone.
+    """Infer the units of volume and amount for each group of bars that were written together, where a bar alone is
+    unclear.
 
-    The bars are read twice, in any order. Daily syncs leave a batch for each bar, too many to keep them all in memory.
+    The bars are read twice, in any order. Daily downloads create one group per bar, which is too many to keep in
+    memory.
     """
     newest: dict[Hashable, list[BarSample]] = {bar.batch: [] for bar in read() if needs_batch(bar)}
     for bar in read() if newest else ():
@@ -104,7 +115,7 @@ def decide_batches(read: Callable[[], Iterable[BarSample]]) -> Batches:
 
 
 def units_of(bar: BarSample, batches: Batches) -> BarUnits | None:
-    """Return a bar's units, or None if they are uncertain."""
+    """Return the units of a bar's volume and amount, or None if they are uncertain."""
     if not bar.has_average:
         return batches.get(bar.batch, _conventional_units(bar))
     if bar.batch not in batches:
@@ -114,12 +125,16 @@ def units_of(bar: BarSample, batches: Batches) -> BarUnits | None:
 
 
 def needs_batch(bar: BarSample) -> bool:
-    """Return whether a bar's units depend on the other bars of its batch."""
+    """Return whether a bar's units of volume and amount can only be inferred from the bars that were written with
+    it.
+    """
     return _evident_units(bar) is None
 
 
 def source_of(bar: BarSample, units: BarUnits) -> str:
-    """Return the `source` of a bar. Adjusted and unadjusted prices of one share are separate series."""
+    """Return the value for a bar's `source` column. Unadjusted Tushare prices get their own source, to keep them
+    separate.
+    """
     return (
         UNADJUSTED if bar.vendor == "tushare" and (not units.is_adjusted or _predates_adjustment(bar)) else bar.vendor
     )

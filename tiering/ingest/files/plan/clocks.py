@@ -24,9 +24,10 @@ _FIRST, _LAST = ((day - _EPOCH) // _MICROSECOND for day in (datetime.min, dateti
 
 
 def utc_offsets(local: Any, zone: tzinfo) -> tuple[Any, Any]:
-    """Return the UTC offsets of local times before and after a change of clocks.
+    """Return two arrays with the UTC offset of each local time, before and after a daylight saving change.
 
-    The first is larger for a time that occurs twice, and smaller for one that is skipped. Otherwise they are equal.
+    The first offset is larger for a time that occurs twice, and smaller for a time that is skipped. Otherwise they are
+    equal.
     """
     days, indexes = np.unique(local // DAY, return_inverse=True)
     ends = np.array(
@@ -65,7 +66,7 @@ def second_pass_flags(local: Sequence[int], shifts: Sequence[int], bar: int | No
 
 
 def _ascending_readings(local: Sequence[int], shifts: Sequence[int], bar: int | None) -> list[list[bool]]:
-    """List the possible results of `second_pass_flags`, assuming that the rows are in ascending time order."""
+    """List every consistent way to assign ascending rows to the first or second occurrence of the hour that repeats."""
     rows = [row for row, shift in enumerate(shifts) if shift]
     first = rows[0]
     end = rows[-1] + 1
@@ -107,7 +108,7 @@ def parse_clock_number(digits: str, width: int) -> timedelta:
 
 
 def format_of(width: int) -> str:
-    """Name the format with this many digits: HHMMSS for 6."""
+    """Return the name of the time format that has this many digits, such as HHMMSS for 6."""
     return "HHMMSSmmm"[:width]
 
 

@@ -33,7 +33,7 @@ from tiering.ingest.files.plan.values import is_number
 
 NO_NAME = "(no name)"
 OTHERS = "*"
-"""For `--ignore`: every column that the dataset does not have."""
+"""The value of `--ignore` that stands for all file columns which the dataset does not have."""
 
 RAW = "raw"
 """The name of the JSON column that receives the file's columns that match no table column."""
@@ -103,13 +103,14 @@ class ColumnInput:
 
 @dataclass(frozen=True, slots=True)
 class ColumnMapping:
-    """A column mapping: the table columns that a file fills, and the file columns that are unused.
+    """Says which table columns a file fills, and which of the file's columns are not used.
 
     Attributes:
-        unfilled: the table columns that stay NULL although the file has unknown columns.
-        missing: the required columns that still need a constant.
-        further: the file columns that go to `RAW`.
-        indicators: the file columns of which each value becomes a row.
+        unfilled: The table columns that stay NULL, although the file has unrecognized columns that might be meant for
+            them.
+        missing: The required table columns for which the user must still give a constant value.
+        further: The unmatched file columns that are stored together in the table's JSON column.
+        indicators: The file columns with technical indicators. Each of their values becomes a row of its own.
     """
 
     inputs: tuple[ColumnInput, ...]
@@ -121,7 +122,7 @@ class ColumnMapping:
     indicators: tuple[ColumnInput, ...] = ()
 
     def input_for(self, column: str) -> ColumnInput | None:
-        """Return the origin of a table column, or None if the file does not fill it."""
+        """Return the file column or constant that fills a table column, or None if nothing fills it."""
         return next((item for item in self.inputs if item.column == column), None)
 
 
@@ -133,7 +134,7 @@ def normalise_header(name: str) -> str:
 
 
 def names_for(columns: Collection[str], options: ColumnOptions) -> set[str]:
-    """Return the normalised names that a header can have for these table columns."""
+    """Return all normalized header names that are recognized for these table columns, including aliases."""
     names = [name for name, target in options.maps.items() if target.partition("*")[0] in columns]
     names += [alias for column in columns for alias in (column, *ALIASES.get(column, ()))]
     return set(map(normalise_header, names))
@@ -326,7 +327,8 @@ def _take_indicators(
 def _take_further(
     header: Sequence[str], free: Sequence[int], types: Mapping[str, str], inputs: dict[str, ColumnInput]
 ) -> tuple[ColumnInput, ...]:
-    """Return the unmatched file columns to store in the JSON column `RAW`, and add that column to `inputs`.
+    """Return the unmatched file columns, which are stored together in the table's JSON column. Add that column to
+    `inputs`.
 
     Row numbers are excluded, because they would make the next download conflict with the stored rows.
     """

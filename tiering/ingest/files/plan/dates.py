@@ -46,7 +46,7 @@ _WEEKDAY = re.compile(
 )
 _YEAR_FIRST = re.compile(r"(\d{4})(?:([-/.])(\d{1,2})\2(\d{1,2})|年\s*(\d{1,2})月\s*(\d{1,2})[日号]?)")
 _AMBIGUOUS_DATE = re.compile(r"(\d{1,2})([-/.]|(?<=^\d\d)(?=\d{4}(?:\.0+)?(?:[\sT]|$)))(\d{1,2})\2(\d{4}|\d{2})(?!\d)")
-"""Three numbers with separators, or six digits without."""
+"""Matches a date whose order of day, month and year is unclear: three numbers with separators, or six digits."""
 
 _YEAR_MONTH = re.compile(r"(?:19|20)\d\d(?:0[1-9]|1[0-2])")
 _TIME_FIRST = re.compile(r"^(\d\d?:[\d:]{2,5}(?:\s*[ap]m)?(?:\s+(?:[ECMP][SD]?T|UTC|GMT))?)[,\s]+(\w.*)", re.I)
@@ -128,12 +128,14 @@ def parse_timestamp(
 
 
 def _date_first(text: str) -> str:
-    """Remove the weekday, and put a leading time behind the date: `7:51 PM ET Fri, 17 July 2020`."""
+    """Rewrite a text such as `7:51 PM ET Fri, 17 July 2020` so that the date comes first, without the weekday."""
     return _WEEKDAY.sub("", _TIME_FIRST.sub(r"\2 \1", text), count=1).strip()
 
 
 def try_timestamp(text: str, order: str, first_year: int = 0) -> ParsedTimestamp | None:
-    """Parse a timestamp for inference; None if it is invalid."""
+    """Parse a timestamp, or return None if it is invalid. This is used while the file's date format is being
+    inferred.
+    """
     try:
         return parse_timestamp(text, order, UTC, first_year)
     except (ValueError, OverflowError):
@@ -280,7 +282,9 @@ class DateOrderEvidence:
     reason: str = ""
 
     def add(self, texts: Iterable[str | None]) -> None:
-        """Add values of the column."""
+        """Examine more date strings of the column, and rule out the orders of day, month and year that they
+        contradict.
+        """
         cleaned = [_date_first(normalise_text(text)) for text in texts if text]
         new_dates = {match[0] for text in cleaned if (match := _AMBIGUOUS_DATE.match(text))} - self.ambiguous
         self.ambiguous |= new_dates
@@ -305,10 +309,12 @@ class DateOrderEvidence:
         return bool(self.ambiguous) and len(self.orders) > 1
 
     def choose(self, timeframes: Collection[str]) -> str:
-        """Choose a key of `ORDERS`, or "" if no date needs one. Ties are broken by the intervals between the bars.
+        """Return the order of day, month and year in the column, or "" if no date needs one.
+
+        If several orders fit, prefer the one that gives regular intervals between the price bars.
 
         Raises:
-            ParseError: no order fits, or more than one.
+            ParseError: No order fits, or more than one does.
         """
         if not self.ambiguous:
             return ""

@@ -18,7 +18,7 @@ from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.units import SLACK, SURE
 
 USUAL_HIGH_LOW = (1, 2)
-"""The places of high and low in open, high, low, close."""
+"""The positions of high and low in the usual column order: open, high, low, close."""
 
 Cells = Sequence[str]
 

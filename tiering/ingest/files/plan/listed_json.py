@@ -12,7 +12,7 @@ from typing import Any
 from tiering.ingest.files.plan.dated_json import DatedRows
 
 REPORT_TYPES = {"annualReports": "annual", "quarterlyReports": "quarterly"}
-"""The lists in Alpha Vantage's statements, and the `report_type` of their rows."""
+"""Maps the names of the lists in Alpha Vantage's financial statements to the `report_type` of their rows."""
 
 
 def find_lists(document: Mapping[str, Any]) -> list[str]:

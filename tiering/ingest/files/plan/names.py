@@ -11,7 +11,9 @@ TIMEFRAMES = {
     **{f"{n}{unit}": f"{n}m" for n in (1, 5, 15, 30) for unit in ("min", "mins", "minute", "minutes", "t", "分钟")},
     **dict.fromkeys(("60min", "60m", "60分钟", "1hour", "hourly", "1h"), "1h"),
 }
-"""Lower-case name → the platform's canonical timeframe. Other names are left unchanged."""
+"""Maps each lower-case spelling of a timeframe to the name that TradingAgents-CN uses. Other names are left
+unchanged.
+"""
 
 MARKETS = {
     **dict.fromkeys(("cn", "a股", "沪深", "中国", "china"), "CN"),
@@ -31,7 +33,7 @@ _TO_HALF_WIDTH = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)}
 SPACES = " \t\xa0\u3000\ufeff"
 
 ROUND_REMEDY = "Use --round to round these values, which discards the extra digits"
-"""Offered only where rounding changes a value slightly."""
+"""The hint that suggests `--round`. It is given only where rounding would change a value slightly."""
 
 
 class ParseError(ValueError):

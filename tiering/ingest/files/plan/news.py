@@ -55,7 +55,9 @@ def find_columns(
 
 
 def has_export_keys(json_start: str) -> bool:
-    """Return whether the start of a JSON file has a key that news exported from MongoDB always has."""
+    """Return whether the start of a JSON file contains a key, such as `_id`, that shows it to be an export from
+    MongoDB.
+    """
     return re.search(rf'"(_id|{TIME}|export_info|backup_id|stock_news)"\s*:', json_start) is not None
 
 
@@ -65,7 +67,9 @@ def has_related_symbols(mapping: ColumnMapping) -> bool:
 
 
 def related_symbol(further_fields: Mapping[str, str]) -> str | None:
-    """Return the symbol in an article's `related`, unless that is empty or lists several."""
+    """Return the stock symbol in a Finnhub article's `related` field, or None if the field is empty or lists
+    several.
+    """
     symbol = further_fields.get(RELATED, "").strip()
     return symbol if symbol and "," not in symbol else None
 

@@ -45,7 +45,7 @@ class DecimalEvidence:
     ambiguous: dict[str, str] = field(default_factory=dict)
 
     def add(self, texts: Iterable[str | None]) -> None:
-        """Add values of the file."""
+        """Examine more numbers of the file, and note which decimal separator they require or allow."""
         for text in texts:
             if not text or text.isdigit():
                 continue
@@ -119,7 +119,7 @@ def parse_number(text: str, decimal: str = ".") -> str | None:
 
 
 def multiply_exactly(number: str, factor: int | Decimal) -> str:
-    """Multiply, keeping every digit."""
+    """Multiply a number, given as text, by `factor` without losing any digit."""
     with localcontext(prec=500):
         return f"{Decimal(number) * factor:f}"
 
@@ -136,7 +136,7 @@ def trim_zeros(number: str, scale: int) -> str:
 
 
 def decimal_places(number: str) -> int:
-    """Count the decimal places."""
+    """Return the number of digits after the decimal point in a number."""
     return len(number.partition(".")[2])
 
 

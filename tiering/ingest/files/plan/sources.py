@@ -15,12 +15,14 @@ DATES = (
     *("gmttime", "localtime", "日期时间", "日期時間", "時間"),
     *("时间", "交易时间", "t"),
 )
-"""Names of the time column, by preference. One of the first eight is combined with a column from `TIMES`."""
+"""The header names of the time column, best first. The first eight can be combined with a separate time-of-day
+column.
+"""
 
 TIMES = ("time", "tradetime", "hhmm", "hhmmss", "时间", "交易时间", "時間")
 
 INDEX_NAMES = ("", "index", "indexlevel0", "unnamed:0")
-"""What pandas calls an index without a name."""
+"""The header names that pandas writes for an index without a name."""
 
 PRICES = ("open", "high", "low", "close")
 TRADED = ("volume", "amount")
@@ -45,14 +47,14 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "volume": ("vol", "tradevolume", "sharestraded", "成交量", "交易量", "总手", "v"),
     "amount": ("成交额", "成交金额", "成交額", "成交金額", "金额", "amt", "money", "quotevolume", "quoteassetvolume"),
 }
-"""Table column → its aliases, by preference."""
+"""Maps each table column to other header names that mean the same, best first."""
 
 SIMILAR: Mapping[str, str] = {
     "ts": r"time|hour|minute|^(?:min|hm|hms)$|时间|时刻|分钟",
     "volume": r"vol(?!at)|qty|quantity|shares|量$|股数|股數|手数",
     "amount": r"amo?u?n?t|turnover|notional|^value$|trade.*value|成交.*[额額]|交易.*[额額]",
 }
-"""Table column → a pattern for the names of unknown columns that may hold it."""
+"""Maps each table column to a pattern for unrecognized header names that might be meant for that column."""
 
 INDICATOR = (
     r"(?<![a-z])(?:[sew]?ma|mavg|avg|rsi|macd|dif|dea|kdj|atr|adx|cci|obv|mfi|roc|sar|bb|boll|bollinger|stoch|signal"
@@ -84,7 +86,7 @@ EXTRAS = frozenset(
         *("昨收", "名称", "简称", "股票名称", "证券名称", "证券简称", "均价", "总市值", "流通市值", "序号", "复权状态"),
     )
 )
-"""Known columns that no dataset stores. They are skipped with a notice, even if the file has no complete bars."""
+"""Header names that are recognized, but that no dataset stores. Such columns are skipped with a notice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +152,6 @@ SOURCES = (
     SourceFormat("platform", ("fullsymbol", "tradedate", "datasource"), market="CN"),
     SourceFormat("plain"),
 )
-"""The first source whose signature matches is used. `plain` applies no source-specific units or constants."""
+"""The known vendors' file formats. The first whose columns match is used. `plain` applies no units or constants."""
 
 KINDS = tuple(dict.fromkeys(source.name for source in SOURCES))

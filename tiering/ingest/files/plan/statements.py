@@ -12,7 +12,9 @@ from tiering.ingest.files.plan.sources import ALIASES, INDEX_NAMES
 
 PERIOD = "report_period"
 PERIOD_END = "Period end"
-"""The name of the periods' column in a transposed statement."""
+"""The name of the column that holds the end of the reporting period, after a financial statement has been
+transposed.
+"""
 
 FIGURES: Mapping[str, tuple[str, ...]] = {
     "revenue": (
@@ -70,12 +72,14 @@ class PeriodColumns:
 
 
 def holds_statements(table: TableColumns) -> bool:
-    """Return whether a table has the columns of financial statements."""
+    """Return whether a database table has the columns of the dataset for financial statements."""
     return {name for name, _, _ in table} >= {PERIOD, "ts", *FIGURES}
 
 
 def find_columns(header: Sequence[str], first_row: Sequence[str], options: ColumnOptions) -> dict[str, tuple[int, ...]]:
-    """Find the columns of a statement. Without a date of publication, the period's last day serves as the time."""
+    """Find the positions of a financial statement's columns. If it has no publication date, the period's end is used
+    instead.
+    """
     found = find_named(header, _NAMES, options)
     lacking = [column for column in (PERIOD, "ts") if column not in found and column not in options.constants]
     for position, (name, cell) in enumerate(zip(header, first_row, strict=False)):

@@ -72,7 +72,7 @@ def zone_of(market: str, notation: Notation) -> tzinfo:
 
 
 def zone_name(zone: tzinfo) -> str:
-    """Return `Asia/Shanghai` or `UTC+08:00`."""
+    """Return a time zone's name for messages, such as `Asia/Shanghai` or `UTC+08:00`."""
     return str(getattr(zone, "key", None) or zone)
 
 
@@ -85,14 +85,14 @@ def _exchange_zone(market: str) -> tzinfo | None:
 
 
 def parse(text: str, notation: Notation) -> dates.ParsedTimestamp:
-    """Parse one timestamp in a file's notation."""
+    """Parse one timestamp, using the date order, time zone and other settings that were chosen for its file."""
     return dates.parse_timestamp(text, notation.order, notation.zone, notation.first_year, notation.clock_digits)
 
 
 def read_times(
     texts: Any, lines: Any, column: str, pg_type: str, bars: BarGroup, notation: Notation, problems: ParseProblems
 ) -> Any:
-    """Rewrite a column of timestamps in ISO 8601. Times without a zone stay local; see `to_utc`."""
+    """Rewrite a column of timestamps in ISO 8601. A timestamp without a time zone stays in local time."""
     if pg_type == ZONED and _is_iso(texts.unique(), bars):
         return texts
 
@@ -171,7 +171,7 @@ def _trading_day(parsed: dates.ParsedTimestamp, exchange: tzinfo | None, given_z
 
 
 def local_times(texts: Any) -> tuple[Any, Any]:
-    """Return a mask of the timestamps from `read_times` that have no zone, and their local times in microseconds."""
+    """Find the ISO 8601 timestamps that have no time zone. Return their mask, and their local times in microseconds."""
     naive = pc.match_substring_regex(texts, _NAIVE).fill_null(False)
     instants = pc.if_else(naive, texts, pa.scalar(None, pa.string())).cast(pa.timestamp("us"))
     return naive.to_numpy(zero_copy_only=False), _to_microseconds(instants)

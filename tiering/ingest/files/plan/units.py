@@ -134,7 +134,9 @@ def has_other_lots(symbol: str) -> bool:
 # -- inferring units from prices --------------------------------------------------------------------------------
 
 UNIT_PAIRS = ((1, 1), (100, 1), (100, 1_000), (1, 1_000), (1, 10_000), (100, 10_000))
-"""The possible multipliers of volume and amount if neither is known. Each pair has a distinct ratio."""
+"""The possible pairs of multipliers for volume and amount, if neither unit is known. Each pair has a different
+ratio.
+"""
 
 VOLUME_FACTORS = (1, 100, 10_000, 1_000_000)
 AMOUNT_FACTORS = (1, 1_000, 10_000, 1_000_000, 100_000_000)

@@ -34,7 +34,7 @@ The digits of such fractions are real, and not floating-point noise.
 """
 
 CENTS_BELOW = 1 << 17
-"""From this value on, a float32 cannot resolve hundredths."""
+"""Above this value, a 32-bit float is too coarse to represent cents."""
 
 NOISE = "floating-point noise removed"
 ROUNDED = "rounded to the digits that the dataset stores"
@@ -42,18 +42,21 @@ ROUNDED_COARSELY = "rounding changed some values by more than 1%, or made them z
 ROUNDING_ERROR_MAX = Decimal("0.01")
 """The largest relative rounding error for which `--round` is suggested."""
 SMALLER_UNIT = 100_000_000
-"""The multiplier suggested for fractions that a column cannot store. Exchanges divide a coin into this many parts."""
+"""The multiplier that is suggested for fractions too small for their column. Crypto exchanges divide a coin this
+finely.
+"""
 
 
 @dataclass(slots=True)
 class ParseProblems:
-    """Collects parse errors: their count, the first few with their lines, and the first remedy.
+    """Collects the errors found while parsing a file: their number, the first few with line numbers, and a suggested
+    fix.
 
     Attributes:
-        has_changed: a valid value had to be rewritten.
-        numbers: column → the last batch as floats, if parsing computed them anyway.
-        remarks: a change of valid values that the user should know of → its columns.
-        empty_lines: the rows of a Parquet, Arrow or JSON file that were skipped because they have no value.
+        has_changed: Whether any valid value had to be rewritten for PostgreSQL.
+        numbers: The last batch of each column as floats, if parsing computed them anyway.
+        remarks: Maps each kind of change that the user should know about to the columns that it affected.
+        empty_lines: The rows of a Parquet, Arrow or JSON file that were skipped because they contain no value.
     """
 
     count: int = 0
@@ -69,7 +72,7 @@ class ParseProblems:
         self.remarks.setdefault(change, {})[column] = None
 
     def add(self, line: int, text: str, remedy: str = "") -> None:
-        """Record an error."""
+        """Record a parse error with its line number and a suggested fix."""
         self.count += 1
         # --round applies to every column, so it is not suggested once any value needs another remedy.
         if remedy and self.remedy in ("", ROUND_REMEDY):
@@ -117,7 +120,11 @@ def parse_notation(
     time_format: str = "",
     repeated_hour: str = "",
 ) -> Notation:
-    """Validate the command-line options; empty ones are inferred later. Raises BadArgument for an unknown value."""
+    """Build the settings for reading numbers and timestamps from command-line options. Empty options are inferred
+    later.
+
+    Raises BadArgument for an unknown value.
+    """
     for option, word, choices in (
         ("--decimal", decimal, numbers.DECIMAL_SEPARATORS),
         ("--date-order", order, dates.ORDERS),
@@ -301,7 +308,7 @@ def _plain_numbers(
 
 
 def are_ticks(values: Any) -> Any:
-    """Return a mask of the floats that are binary fractions such as 102.00390625, which is 102 1/256."""
+    """Return a mask of the floats that are exact binary fractions, such as the bond price 102.00390625 (102 1/256)."""
     return values * TICKS == np.rint(values * TICKS)
 
 

@@ -20,7 +20,7 @@ EXCHANGES = {
     **{"IT": "Europe/Rome", "ES": "Europe/Madrid", "SE": "Europe/Stockholm"},
     **{"CA": "America/Toronto", "BR": "America/Sao_Paulo"},
 }
-"""Market → the time zone of its exchange."""
+"""Maps each market to the time zone of its stock exchange."""
 
 LOCAL_BY_DEFAULT = ("CN",)
 """Markets whose naive timestamps default to exchange time. All others default to UTC."""
@@ -33,7 +33,7 @@ AMBIGUOUS = {
     "BST": {"+01:00": "British Summer Time", "+06:00": "Bangladesh Standard Time"},
     "AST": {"-04:00": "Atlantic Standard Time", "+03:00": "Arabia Standard Time"},
 }
-"""Ambiguous abbreviation → its meanings, by offset."""
+"""Maps each ambiguous time zone abbreviation, such as CST, to its possible meanings by UTC offset."""
 
 _ABBREVIATED = {
     **dict.fromkeys(("Z", "UTC", "GMT", "UT"), 0),
