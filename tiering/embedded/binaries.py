@@ -35,7 +35,7 @@ SUITABLE_VERSIONS = {
 """For each program, the acceptable products and their lowest major versions, the best first."""
 
 DEBIAN_POSTGRES = Path("/usr/lib/postgresql")
-"""Debian and Ubuntu keep each major version in `<this>/<N>/bin`, which is not on PATH."""
+"""The folder in which Debian and Ubuntu install PostgreSQL, as `<major version>/bin`. It is not on PATH."""
 
 VERSION_LINES = {
     "PostgreSQL": r"\(PostgreSQL\) (\d+(?:\.\d+)*)",
@@ -47,11 +47,7 @@ VERSION_LINES = {
 
 
 def find_postgres_bin() -> Path:
-    """Find the directory of PostgreSQL's programs.
-
-    Raises:
-        StackError: there is none.
-    """
+    """Return the directory that contains PostgreSQL's programs. Raises StackError if PostgreSQL is not installed."""
     return _find_program("postgres", f"PostgreSQL {POSTGRES_VERSION_MIN} or later").parent
 
 
@@ -67,16 +63,15 @@ def find_redis_server() -> Path:
 
 
 def find_mongod() -> Path:
-    """Find mongod.
-
-    Raises:
-        StackError: there is none.
-    """
+    """Return the path of MongoDB's server program, `mongod`. Raises StackError if it is not installed."""
     return _find_program("mongod", f"MongoDB {MONGODB_VERSION_MIN} or later")
 
 
 def find_on_system(name: str) -> Path | None:
-    """Find the first suitable program of this name on PATH; PostgreSQL also where Debian installs it."""
+    """Return the first program of this name and a suitable version on PATH, or None.
+
+    PostgreSQL is also looked for where Debian installs it.
+    """
     programs = list(_programs_on_path(name))
     if name == "postgres":
         debian = sorted(DEBIAN_POSTGRES.glob("[1-9][0-9]/bin/postgres"), reverse=True)
@@ -88,10 +83,9 @@ def find_on_system(name: str) -> Path | None:
 
 
 def find_secantus() -> Path:
-    """Find SecantusDB, which earlier releases kept documents in. It is run as a program, never imported.
+    """Return the path of SecantusDB, the MongoDB-compatible server that earlier releases used.
 
-    Raises:
-        StackError: it is not installed.
+    Raises StackError if it is not installed.
     """
     if program := find_script("secantusd-py"):
         return program
@@ -161,6 +155,6 @@ def _programs_on_path(name: str) -> Iterator[Path]:
 
 
 def find_script(name: str) -> Path | None:
-    """Find a program that a wheel installed beside our interpreter."""
+    """Return the path of a program that pip installed next to the current Python interpreter, or None."""
     directories = (Path(sys.executable).parent, Path(sys.prefix) / "bin")
     return next((directory / name for directory in directories if (directory / name).exists()), None)

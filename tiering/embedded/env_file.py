@@ -1,4 +1,4 @@
-"""Write a stack's addresses and keys to `.env`, and keep the user's own lines."""
+"""Write the addresses and passwords of the embedded servers to the `.env` file, keeping the user's own lines."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ DATABASE_URL = "TIERING_HOT_PG_URL"
 
 
 def is_embedded_url(url: str, port: int | None) -> bool:
-    """Return whether a URL names this port of the address that embedded servers listen on."""
+    """Return whether a URL points to the given port on the loopback address, where the embedded servers listen."""
     return bool(re.search(rf"[@/]127\.0\.0\.1:{port}\b", url))
 
 
 def find_redirected_urls(file: Path, variables: Mapping[str, str], names: Iterable[str]) -> list[str]:
-    """List the URL variables that have another host or port in the file than in `variables`."""
+    """List the variables among `names` whose URL in the env file has a different host or port than in `variables`."""
     lines = read_variables(file)[0]
     replaced_names = [name for name in names if lines.get(name) and name in variables]
     return [name for name in replaced_names if _address_of(lines[name]) != _address_of(variables[name])]
@@ -42,13 +42,14 @@ def save_copy(file: Path, directory: Path) -> Path:
 def update_env(
     file: Path, variables: Mapping[str, str], stale: Mapping[str, int | None], *, is_key_changing: bool
 ) -> None:
-    """Replace or add lines of a file that only its owner can read.
+    """Replace or add variables in an env file, and keep its other lines. Only the file's owner can read it.
 
     Args:
-        file: usually `.env`.
-        variables: what to write.
-        stale: the URL variables of servers that the stack no longer has, and their former ports.
-        is_key_changing: the stack is rotating the backup key, so its key replaces the one in the file.
+        file: The file, usually `.env`.
+        variables: The variables to write.
+        stale: The URL variables of embedded servers that no longer exist, with their former ports.
+        is_key_changing: Whether the backup encryption key is being rotated, so that the new key must replace the
+            file's.
     """
     updates = dict(variables)
     lines = [(line.partition("=")[0].strip(), line) for line in (read_text(file) if file.exists() else "").splitlines()]

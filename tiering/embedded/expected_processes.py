@@ -10,11 +10,11 @@ from tiering.embedded.stack import SERVICES, Report, Stack
 from tiering.embedded.state import StackState
 
 STORE_SERVERS = {"postgresql": "postgres", "mongodb": "mongo"}
-"""The backup commands' names for two of the servers, which `stop` and `start` accept too."""
+"""Maps the names that backup commands use for two of the servers to the servers' own names. Both are accepted."""
 
 
 def open_expected_stack(directory: Path) -> Stack:
-    """Open a stack without the services that were external at the last `tiering up`."""
+    """Open the embedded servers in `directory`, leaving out those that the user provided at the last `tiering up`."""
     state = StackState(directory.resolve())
     # After only `tiering stack up`, a server that was never started is not missing: the user may have their own.
     expected = state.expected_processes() or {name for name in SERVICES if state.program(name)}
@@ -22,16 +22,18 @@ def open_expected_stack(directory: Path) -> Stack:
 
 
 def read_status(stack: Stack) -> dict[str, ProcessIdentity | None]:
-    """Like `Stack.status`, but list Prefect's processes even if they were stopped, and so are no longer recorded."""
+    """Return the process of each embedded server and Prefect service, or None for one that should be running but is
+    not.
+    """
     status = stack.status()
     return status | dict.fromkeys(sorted(stack.state.expected_processes() - {*SERVICES, *status}))
 
 
 def find_stack_servers(operation: str, name: str, directory: Path, report: Report) -> tuple[Stack, list[str]]:
-    """Open an existing stack, and return the servers that a name stands for.
+    """Open the embedded servers in `directory`, and return them with the names of the servers that `name` refers to.
 
     Raises:
-        BadArgument: there is no stack in the directory, or it has no such server.
+        BadArgument: The directory has no embedded servers, or none of that name.
     """
     state = StackState(directory.resolve())
     if not (services := [service for service in SERVICES if state.program(service)]):

@@ -1,4 +1,4 @@
-"""Find the services that the user provides, which the stack does not start."""
+"""Find out which databases and S3 servers the user provides, so that Tiering does not start embedded ones for them."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ _STACK_URL = re.compile(r"(?:(?:postgresql|mongodb)://tiering:[^@]*@|redis://:[^
 
 
 def find_given_services(directory: Path | None = None, env_file: Path | None = None) -> set[str]:
-    """Return the external services: those whose URLs the user has set, in the environment or in `env_file`.
+    """Return the services whose URLs the user has set, in the environment or in `env_file`.
 
-    A URL of the stack in `directory` does not count. A shell has those after `set -a; . ./.env`.
+    A URL that points to an embedded server in `directory` does not count. A shell has such URLs after it has sourced
+    `.env`.
     """
     environment = inherited_environment()
     lines = read_variables(env_file)[0] if env_file else {}
@@ -49,9 +50,9 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
 
 
 def _is_stack_url(url: str) -> bool:
-    """Return whether a URL in `.env` looks as if an embedded stack wrote it.
+    """Return whether a URL in `.env` looks as if Tiering wrote it for an embedded server.
 
-    It may come from a deleted stack, or from this stack before its port changed.
+    That server may have been deleted since, or may have another port now.
     """
     match = _STACK_URL.match(url)
     return match is not None and int(match[1]) in PORTS

@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # functions import the driver: a stack without this server, a
 USER = "tiering"
 REPLICA_SET = "tiering"
 OPLOG_HOURS = 24
-"""How long the oplog archiver may be down without leaving a gap."""
+"""The number of hours of oplog that MongoDB keeps. The oplog archiver can be down this long without leaving a gap."""
 CACHE_GB = 1
 """The upper limit of MongoDB's cache, which is not preallocated.
 
@@ -71,7 +71,10 @@ class EmbeddedMongo:
         return f"127.0.0.1:{self._state.port(self.name)}"
 
     def prepare(self) -> None:
-        """Create the key file, then the data directory: `data` without a key file marks a SecantusDB directory."""
+        """Create MongoDB's key file and then its data directory.
+
+        The order matters, because a data directory without a key file would be taken for one that needs a migration.
+        """
         self._directory.mkdir(mode=0o700, exist_ok=True)
         if not (self._directory / "data").exists():
             write_private(self.key_file, self._choose_key())
@@ -110,7 +113,7 @@ class EmbeddedMongo:
         return False
 
     def apply_password(self, notify_clients: Callable[[], None]) -> None:
-        """Change the user's password. Open connections are not affected."""
+        """Change the password of Tiering's MongoDB user. Open connections are not affected."""
         from pymongo import MongoClient
 
         with MongoClient[dict[str, Any]](self._working_url() or self.url("admin")) as client:
@@ -119,7 +122,9 @@ class EmbeddedMongo:
             client.admin.command("updateUser", USER, pwd=self._state.secret("mongo"))
 
     def _working_url(self) -> str | None:
-        """Return a URL whose password the server accepts; during a rotation, that may be the former one."""
+        """Return a URL whose password the server accepts. During a password rotation, that may be the former
+        password.
+        """
         old_password = self._state.former_secret("mongo")
         urls = [self.url("admin"), *([] if old_password is None else [self._url(old_password, "admin")])]
         return next((url for url in urls if _can_log_in(url)), None)
@@ -128,12 +133,15 @@ class EmbeddedMongo:
         """Do nothing: MongoDB creates databases and collections on the first write."""
 
     def connect_as_member(self) -> Client:
-        """Log in as replica set members do, with the key file: that works before there is a user."""
+        """Connect to MongoDB with the replica set's key file, which works even before any user has been created."""
         key = self.key_file.read_text()
         return _connect(f"mongodb://__system:{key}@{self.host}/?authSource=local&authMechanism=SCRAM-SHA-256")
 
     def _advance_setup(self, client: Client, hello: dict[str, Any]) -> bool:
-        """Run the next step: configure the set, call an election, or create the user. Return whether all are done."""
+        """Run the next setup step of a new server: configure the replica set, call an election, or create the user.
+
+        Return whether all steps are done.
+        """
         if hello["isWritablePrimary"]:
             self._create_user(client)
             return self._working_url() is not None

@@ -13,13 +13,15 @@ import socket
 # Below the kernel's ephemeral range (32768…), so that no outgoing connection can take a port while its server is down.
 PORTS = range(20000, 32000)
 CLAIMS_MAX = 200
-"""The number of recent port claims that a process keeps. Each claim uses a file descriptor."""
+"""The maximum number of TCP ports that a process keeps reserved. Each reservation uses a file descriptor."""
 
 _claims: dict[int, socket.socket] = {}
 
 
 def choose_port(taken: set[int], preferred: int | None = None) -> int:
-    """Choose and claim a free port: the preferred one if possible, otherwise a random one that is not in `taken`."""
+    """Choose and reserve a free TCP port: the preferred port if possible, or else a random port that is not in
+    `taken`.
+    """
     if preferred is not None and is_port_free(preferred) and _claim_port(preferred):
         return preferred
     while True:
@@ -29,7 +31,7 @@ def choose_port(taken: set[int], preferred: int | None = None) -> int:
 
 
 def reclaim_port(port: int) -> bool:
-    """Claim a port that was chosen earlier; return False if another process uses it or has claimed it."""
+    """Reserve a TCP port that was chosen earlier. Return False if another process uses it or has reserved it."""
     return is_port_free(port) and (port in _claims or _claim_port(port))
 
 
@@ -52,7 +54,7 @@ def is_port_open(port: int) -> bool:
 
 
 def _claim_port(port: int) -> bool:
-    """Claim a port; return False if it is claimed already."""
+    """Reserve a TCP port by binding the UDP port of the same number. Return False if it is already reserved."""
     claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         claim.bind(("127.0.0.1", port))

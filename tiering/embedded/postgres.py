@@ -1,4 +1,4 @@
-"""The stack's PostgreSQL: initdb, one configuration file, databases and extensions."""
+"""Run the embedded PostgreSQL server: create its cluster, configuration, databases and extensions."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PREFECT = "prefect"
 """Prefect's database and the role that owns it. The Prefect server does not get the password for the data."""
 
 REPLICAS = "tiering.replicas"
-"""A custom setting that lists the replicas; stores/postgres/standby.py reads it."""
+"""The name of a custom PostgreSQL setting that lists the read replicas, so that clients can discover them."""
 
 INCLUDE = "include 'stack.conf'\n"
 DATABASES = ("trading", "trading_warm", PREFECT)
@@ -192,7 +192,9 @@ class EmbeddedPostgres:
 
     @contextlib.contextmanager
     def connect(self, database: str, seconds: int = 30) -> Iterator[psycopg2.extensions.connection]:
-        """Open an autocommit connection for the block. During a rotation, the former password is tried too."""
+        """Open an autocommit connection within the block. During a password rotation, the former password is tried
+        too.
+        """
         try:
             connection = psycopg2.connect(self.url(database), connect_timeout=seconds)
         except psycopg2.OperationalError as exc:
@@ -226,7 +228,7 @@ class EmbeddedPostgres:
         new_dir.rename(self._data)
 
     def publish_replicas(self, ports: Mapping[str, int]) -> None:
-        """List the replicas in a server setting, where readers discover them."""
+        """Write the ports of the read replicas to a PostgreSQL setting, from which clients discover them."""
         file = self._data / "stack.conf"
         kept_lines = [line for line in file.read_text().splitlines() if not line.startswith(REPLICAS)]
         replicas = " ".join(f"{name}:{port}" for name, port in ports.items())

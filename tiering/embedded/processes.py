@@ -37,7 +37,9 @@ _rlimit_lock = threading.Lock()
 
 @dataclass(frozen=True)
 class ProcessIdentity:
-    """A process's identity: `started` (see `read_start_token`) distinguishes it from a later one with the same pid."""
+    """Identifies a process by its pid and its start time, so that a later process with the same pid is not mistaken for
+    it.
+    """
 
     pid: int
     started: str
@@ -152,9 +154,11 @@ def _inspect_linux(pid: int) -> tuple[str | None, bool]:
 
 
 def inspect_portably(pid: int) -> tuple[str | None, bool]:
-    """Return psutil's identity of a process, and whether it is a zombie.
+    """Return a string that identifies a process, and whether the process is a zombie. This works on systems without
+    /proc.
 
-    The hash covers the pid and the start time as the kernel recorded it; create_time() is adjusted to clock changes.
+    The string is psutil's hash of the pid and the kernel's start time. `create_time()` is not used, because it changes
+    with the clock.
     """
     try:
         process = psutil.Process(pid)
@@ -169,7 +173,7 @@ def is_running(process: ProcessIdentity | None) -> bool:
 
 
 def identify_self() -> str:
-    """Return a token for this process, with which `has_exited` can check on it."""
+    """Return a string that identifies the current process. Another process can pass it to `has_exited`."""
     return f"{_pid_space()} {os.getpid()} {read_start_token(os.getpid())}"
 
 
@@ -203,10 +207,12 @@ def wait_ready(
     is_ready: Callable[[], bool],
     markers: Callable[[], object] = lambda: None,
 ) -> None:
-    """Poll until a server is ready. A change of `markers` is progress, and so is the replay of WAL.
+    """Wait until a server is ready, for as long as it makes progress.
+
+    A changing result of `markers` counts as progress, and so does the replay of WAL.
 
     Raises:
-        StackError: it exited or stalled; the message includes the end of its log.
+        StackError: The server exited or stalled. The message includes the end of its log.
     """
     progress = WaitProgress(lambda: [process.pid], lambda: (markers(), list_replayed_segments([process.pid])))
     while not is_ready():
@@ -249,7 +255,7 @@ def is_listening(process: ProcessIdentity, port: int) -> bool:
 
 
 def find_server(data: Path) -> ProcessIdentity | None:
-    """Find the PostgreSQL server of a directory by its arguments."""
+    """Find the running PostgreSQL server of a data directory, by searching the processes' command lines."""
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error):
             if (
@@ -316,7 +322,7 @@ def is_open_to_all(path: Path) -> bool:
 
 
 def chown_to_nobody(paths: Iterable[Path]) -> None:
-    """Make `nobody`, who runs the unprivileged servers, the owner of the files. Does nothing unless we are root."""
+    """Give the files to the user `nobody`, who runs the servers when Tiering runs as root. Otherwise do nothing."""
     if os.geteuid() == 0:
         for path in paths:
             os.chown(path, NOBODY, NOBODY)

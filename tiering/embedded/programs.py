@@ -24,7 +24,7 @@ EXECUTABLES = {"postgres": "postgres", "redis": "redis-server", "mongo": "mongod
 
 
 def program_path(state: StackState, service: str) -> Path:
-    """Return the executable recorded for a service. Every start records one first."""
+    """Return the path of the executable that was chosen for an embedded service when it last started."""
     if program := state.program(service):
         return Path(program.path)
     name = EXECUTABLES[service]

@@ -20,12 +20,12 @@ import psutil
 IDLE_SECONDS_MAX = 60.0
 WORK_SECONDS_MAX = 600.0
 POLL_SECONDS = 1.0
-"""The minimum interval between inspections of the processes, which take milliseconds each."""
+"""The minimum interval, in seconds, between two inspections of the processes. Each takes a few milliseconds."""
 
 PAUSE_SECONDS = 0.03
 PAUSE_SECONDS_MAX = 0.5
 PAUSE_GROWTH = 1.05
-"""Probes back off because they make the server work too: a hung server would otherwise appear busy."""
+"""The factor by which the pause between probes grows. Probes make a server work, so frequent ones would hide a hang."""
 
 WORK_WEIGHT = 2.0
 """How many seconds of accumulated idle time one CPU second of work offsets.
@@ -155,7 +155,9 @@ def list_process_tree(pid: int) -> list[psutil.Process]:
 
 
 def read_stat(entry: str) -> list[str]:
-    """Read the fields of Linux's /proc/ENTRY/stat from the state on; empty if it is gone or may not be read."""
+    """Return the fields of Linux's /proc/ENTRY/stat, starting at the process state. Empty if the file cannot be
+    read.
+    """
     with suppress(OSError), open(f"/proc/{entry}/stat", "rb", buffering=0) as file:
         return file.read().rpartition(b")")[2].decode().split()
     return []

@@ -59,7 +59,9 @@ daemonize no
 
 
 PASSIVE = "cluster-replica-no-failover yes\ncluster-allow-reads-when-down yes\ncluster-migration-barrier 99\n"
-"""A passive node is never promoted automatically, serves reads when all masters are down, and keeps its master."""
+"""The Redis settings for a node that is never promoted automatically, and that serves reads even if all masters are
+down.
+"""
 
 
 class RedisCluster:
@@ -121,7 +123,7 @@ class RedisCluster:
 
     @property
     def port_names(self) -> tuple[str, ...]:
-        """The names under which its ports are recorded."""
+        """The names under which the Redis nodes' ports are saved in stack.json."""
         return tuple(f"{node}{kind}" for node in self._nodes for kind in ("", ".bus"))
 
     @property
@@ -130,7 +132,9 @@ class RedisCluster:
         return f"redis://:{self._state.secret('redis')}@127.0.0.1:{self._state.port(self._nodes[0])}/0"
 
     def connect(self, node: str) -> Redis:
-        """Connect to one node, such as "redis-2". During a rotation, the former password is tried too."""
+        """Connect to one Redis node, such as "redis-2". During a password rotation, the former password is tried
+        too.
+        """
         from redis.exceptions import AuthenticationError
 
         port = self._state.port(node)
@@ -180,7 +184,9 @@ class RedisCluster:
             return False
 
     def apply_password(self, notify_clients: Callable[[], None]) -> None:
-        """Change the password of every node; both are valid while clients are notified. Connections stay open."""
+        """Change the password of every Redis node. Both passwords are valid while clients are notified, and connections
+        stay open.
+        """
         self._write_configurations()
         password = self._state.secret("redis")
         nodes = [self.connect(node) for node in self._nodes]

@@ -32,7 +32,7 @@ wal_retrieve_retry_interval = 1s
 
 
 class ReadReplica(StandbyPostgres):
-    """A standby in the same stack as its primary."""
+    """An embedded PostgreSQL read replica that runs on the same machine as its primary."""
 
     def __init__(self, state: StackState, primary: EmbeddedPostgres, number: int) -> None:
         name = f"{NAME}{number}"
@@ -68,7 +68,9 @@ class ReadReplica(StandbyPostgres):
         return find_server(self._data)
 
     def clear(self) -> None:
-        """Remove the stopped replica; its slot first, because that retains WAL on the primary."""
+        """Delete a stopped replica. Its replication slot is dropped first, because the slot retains WAL on the
+        primary.
+        """
         self.drop_slot()
         shutil.rmtree(self._data, ignore_errors=True)
         self._remove_partial_backups()
@@ -117,5 +119,5 @@ class ReadReplicas:
         }
 
     def are_settled(self) -> bool:
-        """Return whether all configured replicas are streaming and nothing is left of others."""
+        """Return whether all configured replicas are streaming, and all removed replicas are completely gone."""
         return not self.list_surplus() and all(replica.is_streaming() for replica in self.list_configured())

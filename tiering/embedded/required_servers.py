@@ -1,4 +1,6 @@
-"""Decide which of the optional servers, MongoDB and Redis, an embedded stack leaves out."""
+"""Decide whether to start embedded MongoDB and Redis servers. Both are left out if the installation does not use
+them.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from tiering.policy import usage
 from tiering.settings import ENV_FILE, configured_policies, read_policies
 
 OPTIONAL_SERVICES = {"mongo": usage.MONGODB, "redis": usage.REDIS}
-"""The services that a stack can do without, and their names in the policy file."""
+"""The embedded services that are optional, each with its name in the policy file."""
 
 
 def find_unused_services(directory: Path, project: Path = Path(), env: Path | None = None) -> set[str]:

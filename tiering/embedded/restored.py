@@ -71,7 +71,7 @@ def stage_postgres_restore(stack: Stack) -> Iterator[Path]:
 
 
 def _stop_leftover(data: Path) -> None:
-    """Stop the server that a killed `adopt_postgres` has left running."""
+    """Stop a PostgreSQL server that an interrupted restore has left running in the directory `data`."""
     with contextlib.suppress(FileNotFoundError, ValueError):
         pid = int((data / "postmaster.pid").read_text().partition("\n")[0])
         if may_serve_directory(pid, data) and (start_token := read_start_token(pid)):
@@ -88,7 +88,7 @@ def stage_directory(directory: Path) -> Iterator[Path]:
 
 
 def read_restore_journal(directory: Path) -> dict[str, Any] | None:
-    """Read the progress of a stack's unfinished rebuild; None if there is none."""
+    """Return the saved progress of an unfinished `tiering rebuild`, or None if there is none."""
     try:
         return dict(json.loads((directory / JOURNAL).read_text()))
     except FileNotFoundError:
@@ -96,7 +96,7 @@ def read_restore_journal(directory: Path) -> dict[str, Any] | None:
 
 
 def write_restore_journal(directory: Path, journal: Mapping[str, Any]) -> None:
-    """Record the progress of a rebuild."""
+    """Save the progress of `tiering rebuild`, so that it can be resumed after an interruption."""
     write_private(directory / JOURNAL, json.dumps(journal, indent=1) + "\n")
 
 
@@ -106,10 +106,9 @@ def finish_restore_journal(directory: Path) -> None:
 
 
 def require_restored(directory: Path) -> None:
-    """Refuse to start a stack that a rebuild has not filled yet: its empty stores would become the newest backups.
+    """Raise StackError if an interrupted `tiering rebuild` has not restored all databases yet.
 
-    Raises:
-        StackError: a rebuild was interrupted before it had restored all stores.
+    The servers must not start then, because backups of their empty databases would become the newest backups.
     """
     journal = read_restore_journal(directory)
     if journal is not None and not journal["is_restored"]:

@@ -31,7 +31,7 @@ class EmbeddedS3:
 
     name = "s3"
     parts = "s3.parts"
-    """The name of the secret with which the components authenticate each other."""
+    """The name of the secret with which SeaweedFS's internal components authenticate each other."""
 
     port_names = tuple(f"s3.{part}{kind}" for part in PARTS for kind in ("", ".grpc"))
 
@@ -41,12 +41,12 @@ class EmbeddedS3:
 
     @property
     def url(self) -> str:
-        """The endpoint."""
+        """The URL of the S3 endpoint."""
         return f"http://127.0.0.1:{self._state.port('s3.s3')}"
 
     @property
     def credentials(self) -> tuple[str, str]:
-        """Access key and secret key."""
+        """The S3 access key and secret key."""
         return ACCESS_KEY, self._state.secret("s3")
 
     def client(self, attempts: int = 2) -> Any:
@@ -133,7 +133,9 @@ class EmbeddedS3:
             return False
 
     def provision(self) -> None:
-        """Create the missing buckets; the lake's with object lock, which can be enabled only at creation."""
+        """Create the missing buckets. The bucket for Parquet files gets S3 Object Lock, which can be enabled only at
+        creation.
+        """
         client = self.client()
         bucket_names = {bucket["Name"] for bucket in client.list_buckets()["Buckets"]}
         for name in BUCKETS:

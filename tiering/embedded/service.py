@@ -13,11 +13,11 @@ class EmbeddedService(Protocol):
 
     @property
     def name(self) -> str:
-        """The service's name, as listed in `stack.SERVICES`."""
+        """The service's name, such as "postgres" or "redis"."""
 
     @property
     def port_names(self) -> Sequence[str]:
-        """The names under which its ports are recorded."""
+        """The names under which the service's ports are saved in stack.json."""
 
     def prepare(self) -> None:
         """Create directories and write the configuration, before the service starts."""

@@ -50,7 +50,7 @@ STOP_SECONDS_MAX = 20.0
 SUPERVISOR_SECONDS_MAX = 150.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
 REGIONS = "regions"
-"""The directory of the other regions, each of which has its own stack there (see `regions/`)."""
+"""The name of the subdirectory that contains the embedded servers of the other regions."""
 # Their files can be read without any password. PostgreSQL restricts its own directory.
 PRIVATE_DIRECTORIES = ("logs", "redis", "mongo", "s3", "prefect")
 _S3_VARIABLE = re.compile(r"TIERING_(S3_\w+|LAKE_BUCKET|BACKUP_BUCKET)")
@@ -136,9 +136,9 @@ class Stack:
             self._start_replicas()
 
     def prepare_programs(self) -> None:
-        """Install missing server programs, and record which program each service uses.
+        """Install any missing server programs, and record which program each service uses.
 
-        Raises like `changed_programs`.
+        Raises StackError if a program is unavailable, or cannot open the existing data.
         """
         # MongoDB first: if its migration fails, no new program has written to any directory.
         for name, program in sorted(self.changed_programs().items(), key=lambda item: item[0] != "mongo"):
@@ -165,7 +165,9 @@ class Stack:
         }
 
     def down(self) -> None:
-        """Stop every recorded process of the stack and its regions, including services outside `services`."""
+        """Stop all embedded servers in this directory, including those of other regions and those not listed in
+        `services`.
+        """
         self.stop_supervisor()
         for region in self.regions():
             region.down()
@@ -182,7 +184,9 @@ class Stack:
             stop_process(supervisor, signal.SIGTERM, SUPERVISOR_SECONDS_MAX)
 
     def regions(self) -> list[Stack]:
-        """Return the other regions that have ever been started, for inspecting and stopping them."""
+        """Return the embedded servers of each other region that has ever been started, so that they can be inspected or
+        stopped.
+        """
         state_files = sorted((self.directory / REGIONS).glob("*/stack.json"))
         return [Stack(file.parent, (), self._report) for file in state_files]
 
@@ -204,7 +208,7 @@ class Stack:
         return dict.fromkeys(self.servers()) | dict(sorted(statuses.items()))
 
     def port(self, server: str) -> int | None:
-        """Return the port of a server, by its name in `status`; None if it has none, like the worker."""
+        """Return the port of the named server, or None if it has no port, like the Prefect worker."""
         return self.state.known_port({"s3": "s3.s3"}.get(server, server))
 
     def pids(self, service: str) -> list[int]:
@@ -326,17 +330,18 @@ class Stack:
                 self._start_replicas()
 
     def settings(self, two_databases: bool = False) -> Settings:
-        """Build the library's settings for these servers.
+        """Return Tiering settings that point to these embedded servers.
 
         Args:
-            two_databases: keep the warm tables, the ledger and the catalog in a separate database.
+            two_databases: Whether to keep the warm tier and Tiering's metadata in a database separate from the hot
+                tier.
         """
         values: dict[str, Any] = {name.lower(): value for name, value in self._setting_values(two_databases).items()}
         values |= {"backup_dir": None, "backup_s3_url": None}  # the environment may name another system's backups
         return Settings(_env_file=None, **values)  # type: ignore[call-arg]
 
     def variables(self) -> dict[str, str]:
-        """Return the settings of this object's services as TIERING_* variables."""
+        """Return the addresses and passwords of these servers as TIERING_* environment variables."""
         return {f"TIERING_{name}": value for name, value in self._setting_values(two_databases=False).items()}
 
     def write_env(self, file: Path, more: Mapping[str, str] | None = None, given: Collection[str] = ()) -> None:
@@ -392,7 +397,9 @@ class Stack:
             raise
 
     def _create_directories(self) -> None:
-        """Create private directories. Root's stack is traversable, because PostgreSQL runs in it as `nobody`."""
+        """Create the servers' private directories. If run as root, allow others to traverse them, as PostgreSQL runs as
+        `nobody`.
+        """
         self.directory.mkdir(parents=True, exist_ok=True)
         if self.directory.stat().st_uid == os.geteuid():
             self.directory.chmod(0o711 if os.geteuid() == 0 else 0o700)

@@ -1,4 +1,6 @@
-"""A stack's ports, passwords, programs and processes, kept in stack.json, which only its owner can read."""
+"""Save the ports, passwords, programs and processes of the embedded servers in stack.json, a file private to its
+owner.
+"""
 
 from __future__ import annotations
 
@@ -62,10 +64,12 @@ class StackState:
 
     @contextlib.contextmanager
     def hold_lock(self, name: str = "lock") -> Iterator[None]:
-        """Exclude a concurrent `up` or `down` with a file lock, which is released if the process dies.
+        """Hold a file lock within the block, so that two commands cannot start or stop the servers at the same time.
+
+        The lock is released if the process dies.
 
         Raises:
-            StackError: another process has held the lock for LOCK_SECONDS_MAX.
+            StackError: Another process has held the lock for too long.
         """
         path = self.directory / name
         with path.open("w") as file:
@@ -111,11 +115,13 @@ class StackState:
             return str(passwords.setdefault(name, generate_key()))
 
     def initial_variables(self) -> dict[str, str]:
-        """Return the settings that depend on the release that created the stack."""
+        """Return the settings that were fixed when the directory was created. Their values depend on the release that
+        created it.
+        """
         return dict(self._read("initial"))
 
     def copy_secrets(self, other: StackState) -> None:
-        """Copy the passwords and initial settings from the stack that this stack replicates.
+        """Copy the passwords and initial settings from the primary region's servers, which these servers replicate.
 
         If a password differs from the current password, start a rotation to it.
         """
@@ -129,15 +135,17 @@ class StackState:
                 self.change_secret(name, value)
 
     def adopt(self, passwords: Mapping[str, str], names: Mapping[str, str]) -> None:
-        """Give a rebuilt stack the passwords, database names and bucket names of the lost stack that it replaces."""
+        """Reuse the passwords, database names and bucket names of a lost installation, when it is rebuilt from
+        backups.
+        """
         for section, values in (("secrets", passwords), ("names", names)):
             with self._edit_section(section) as entries:
                 entries.update(values)
 
     def name(self, key: str, default: str) -> str:
-        """Return the database or bucket name recorded under `key` (such as "hot_pg"), or `default`.
+        """Return the saved database or bucket name for `key`, such as "hot_pg", or else `default`.
 
-        Only a rebuilt stack has recorded names.
+        Names are saved only when an installation is rebuilt from backups.
         """
         return str(self._read("names").get(key, default))
 
@@ -156,7 +164,7 @@ class StackState:
                 self._save(record)
 
     def former_secret(self, name: str) -> str | None:
-        """Return the password that a server may still require during a rotation; None outside of one."""
+        """Return a server's previous password while a password rotation is in progress, and None at other times."""
         return self._read("former").get(name)
 
     def forget_former_secrets(self, *names: str) -> None:
@@ -168,13 +176,15 @@ class StackState:
         return self._read("changed").get(name)
 
     def program(self, service: str) -> ServerProgram | None:
-        """Return the program that writes a service's directory; None if it has not been recorded yet."""
+        """Return the server program that wrote a service's data directory, or None if that has not been recorded
+        yet.
+        """
         if (entry := self._read("programs").get(service)) is None:
             return None
         return ServerProgram(entry["product"], tuple(entry["version"]), entry["path"], ProgramOrigin(entry["origin"]))
 
     def record_program(self, service: str, program: ServerProgram) -> None:
-        """Record the program that writes a service's directory from now on."""
+        """Record which server program uses a service's data directory from now on."""
         with self._edit_section("programs") as programs:
             programs[service] = asdict(program)
 
@@ -215,7 +225,7 @@ class StackState:
         return frozenset(self._read("unused"))
 
     def record_unused(self, services: Collection[str]) -> None:
-        """Record the services that the stack leaves out from now on."""
+        """Record which optional services are not started, because nothing uses them."""
         with self._edit_section("unused") as entries:
             entries.clear()
             entries.update(dict.fromkeys(sorted(services), True))
@@ -225,7 +235,7 @@ class StackState:
         return frozenset(self._read("expected"))
 
     def record_expected(self, names: Collection[str]) -> None:
-        """Record what `tiering up` runs. It stays recorded after `down`."""
+        """Record the names of the processes that `tiering up` runs. The record is kept after `tiering down`."""
         with self._edit_section("expected") as entries:
             entries.clear()
             entries.update(dict.fromkeys(sorted(names), True))
@@ -260,7 +270,7 @@ class StackState:
 
     @contextlib.contextmanager
     def _edit_section(self, section: str) -> Iterator[dict[str, Any]]:
-        """Yield a copy of one section, and save it if the block has changed it."""
+        """Yield a copy of one section of stack.json, and save it if the block has changed it."""
         with self._mutex:
             record = self._load()
             entries = dict(record.get(section, {}))
@@ -269,7 +279,7 @@ class StackState:
                 self._save(record | {section: entries})
 
     def _load(self) -> dict[str, Any]:
-        """Read the file. Readers need no lock, because it is replaced atomically."""
+        """Read stack.json. No lock is needed, because the file is always replaced atomically."""
         try:
             return dict(json.loads(self._file.read_text()))
         except FileNotFoundError:

@@ -17,7 +17,9 @@ Standard builds write 4-byte offsets. Neither build can read the other's volumes
 
 
 def detect_writer(stack: Path, service: str) -> ServerProgram | None:
-    """Identify the program that wrote a service's directory; None if there is no data that requires one."""
+    """Inspect a service's data directory to find out which server program wrote it. Return None if any program will
+    do.
+    """
     detect = {"postgres": _detect_postgres, "redis": _detect_redis, "mongo": _detect_mongo, "s3": _detect_s3}[service]
     return detect(stack / service)
 

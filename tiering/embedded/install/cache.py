@@ -85,7 +85,7 @@ def find_prefix(settings: ServerSettings, lock: PackageLock) -> Path | None:
 
 
 def is_complete(prefix: Path, without: Collection[str] = ()) -> bool:
-    """Check that our own records and the servers' main programs exist, except those in `without`."""
+    """Return whether an installation has its manifest and all server programs, except those in `without`."""
     names = (MANIFEST, INSTALLED_LOCK, *(f"bin/{program}" for program in PROGRAMS if program not in without))
     return all(os.path.exists(prefix / name) for name in names)
 
@@ -99,10 +99,8 @@ def find_absent_programs(prefix: Path) -> set[str]:
 
 
 def choose_cache(settings: ServerSettings) -> Path:
-    """Create and return the first cache that is writable.
-
-    Raises:
-        StackError: none is.
+    """Create and return the first writable directory in which servers can be installed. Raises StackError if there is
+    none.
     """
     failures = []
     for cache in list_caches(settings):
@@ -117,7 +115,7 @@ def choose_cache(settings: ServerSettings) -> Path:
 
 @contextmanager
 def lock_directory(directory: Path, on_wait: Callable[[], None]) -> Iterator[int]:
-    """Exclude other threads and processes from a directory; yield the descriptor that holds the file lock."""
+    """Lock a directory against other threads and processes within the block. Yield the lock's file descriptor."""
     with (directory / "install.lock").open("a") as file:
         if not try_lock(file):
             on_wait()
@@ -136,7 +134,7 @@ def write_manifest(prefix: Path) -> None:
 
 
 def read_manifest(prefix: Path) -> dict[str, str]:
-    """Read the installed files and their fingerprints; empty if the manifest is missing or damaged."""
+    """Return the recorded hash of each installed file, or an empty dictionary if the manifest is missing or damaged."""
     try:
         return dict(json.loads((prefix / MANIFEST).read_bytes()))
     except (OSError, ValueError, TypeError):
@@ -151,7 +149,7 @@ def find_damage(prefix: Path) -> list[str]:
 
 
 def matches_fingerprint(path: Path, digest: str) -> bool:
-    """Check that a file can be read and has this fingerprint."""
+    """Return whether a file can be read and still has the recorded hash `digest`."""
     try:
         return fingerprint(path) == digest
     except OSError:

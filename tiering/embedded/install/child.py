@@ -26,7 +26,7 @@ OLDEST_SYSTEMS = {
 
 
 async def address() -> str:
-    """Return the channel's default URL."""
+    """Return the default URL of the conda channel from which servers are downloaded."""
     return rattler.Channel(CHANNEL).base_url
 
 

@@ -1,4 +1,6 @@
-"""Solve and unpack conda packages, through py-rattler in a child process. Does not download packages."""
+"""Resolve the versions of conda packages and unpack them, using py-rattler in a child process. Nothing is downloaded
+here.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +29,13 @@ OTHER_SOURCE_HINT = (
 
 
 def pip_command(extra: str) -> str:
-    """Return the shell command that installs the requirements of one of our extras."""
+    """Return the pip command that installs the dependencies of one of Tiering's optional extras."""
     wheels = [text.split(";")[0].strip() for text in metadata.requires("tiering") or [] if f'"{extra}"' in text]
     return shlex.join([sys.executable, "-m", "pip", "install", *wheels])
 
 
 def require_rattler() -> None:
-    """Check that py-rattler is installed.
-
-    Raises:
-        Unavailable: it is not.
-    """
+    """Raise Unavailable unless py-rattler, the library that installs conda packages, is installed."""
     if importlib.util.find_spec("rattler") is None:
         hint = f"Install the extra `embedded`: {pip_command('embedded')}"
         raise Unavailable("install", "servers", "the Python package py-rattler is not installed", hint)

@@ -27,7 +27,7 @@ BAR_WIDTH = 20
 
 
 def is_intact(package: LockedPackage, file: Path) -> bool:
-    """Check that a file exists and is the package's archive."""
+    """Return whether a downloaded file exists and has the size and hash that the lock file gives for the package."""
     if not file.is_file() or file.stat().st_size != package.size:
         return False
     with file.open("rb") as stream:
@@ -85,7 +85,7 @@ class _DownloadMeter:
 
 
 class _ChannelTransfer:
-    """The downloads from one channel into one folder."""
+    """Downloads packages from one conda channel into one folder."""
 
     def __init__(self, client: httpx.Client, url: httpx.URL, folder: Path, meter: _DownloadMeter) -> None:
         self._client = client
@@ -111,7 +111,7 @@ class _ChannelTransfer:
         raise StackError("download", package.archive, cause, OTHER_SOURCE_HINT)
 
     def _download_remainder(self, package: LockedPackage, part: Path) -> None:
-        """Request the rest of a file again and again, for as long as it grows."""
+        """Download the rest of a partial file, retrying for as long as each attempt adds data."""
         part.touch()
         failures = 0
         size_max = part.stat().st_size

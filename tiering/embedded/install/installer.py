@@ -23,7 +23,7 @@ Report = Callable[[str, str], None]
 
 PROGRESS = "servers"
 NOTICE = "notice"
-"""The first argument of `report`. A progress message replaces the previous one; a notice should stay visible."""
+"""The message kind for a notice that should stay on the screen, unlike a progress message, which is replaced."""
 
 FOLDER_LOCK = "lock.json"
 """The file in an offline download folder that lists the packages in that folder."""
@@ -133,7 +133,7 @@ def _find_or_solve_lock(settings: ServerSettings, report: Report) -> PackageLock
 
 @contextmanager
 def _lock_for_changes(directory: Path, report: Report, hint: str = cache.OTHER_DIRECTORY_HINT) -> Iterator[int]:
-    """Hold a directory's file lock, and turn failures of the file system into our error."""
+    """Lock an installation directory within the block, and convert file system errors to StackError."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         with cache.lock_directory(directory, partial(report, PROGRESS, "waiting for another installation")) as lock_fd:

@@ -21,7 +21,9 @@ LOCKS = Path(__file__).with_name("locks")
 PLATFORMS = ("linux-64", "linux-aarch64", "osx-64", "osx-arm64")
 
 SPECS = ("postgresql 18.*", "redis-server >=8.2,<9", "mongodb 8.0.*")
-"""The versions that can open the data of existing stacks. In MongoDB, 8.0 is a major version and 8.3 is another."""
+"""The server versions that can open existing data directories. For MongoDB, 8.0 and 8.3 are different major
+versions.
+"""
 
 OPTIONAL_SPECS = ("pgvector",)
 """Packages installed only if the channel offers them. Databases of earlier releases may use `vector`."""
@@ -31,7 +33,9 @@ ARCHIVE = re.compile(r"[\w-]+/(?P<name>\w[\w.+-]*)-(?P<version>[\w.+!]+)-[\w.+]+
 
 @dataclass(frozen=True)
 class LockedPackage:
-    """One archive; `file` is its path in the channel, such as `linux-64/zstd-1.5.7-hb78ec9c_7.conda`."""
+    """One conda package in a lock file. `file` is its path in the channel, such as
+    `linux-64/zstd-1.5.7-hb78ec9c_7.conda`.
+    """
 
     file: str
     sha256: str
@@ -71,7 +75,7 @@ class PackageLock:
 
     @classmethod
     def parse(cls, document: dict[str, Any]) -> PackageLock:
-        """Build a lock from its JSON document."""
+        """Parse the JSON contents of a package lock file."""
         return cls(
             document["platform"], document["glibc"], tuple(LockedPackage(**entry) for entry in document["packages"])
         )
@@ -83,7 +87,7 @@ class PackageLock:
 
     @property
     def size(self) -> int:
-        """The bytes to download."""
+        """The total size of the packages to download, in bytes."""
         return sum(package.size for package in self.packages)
 
     @property

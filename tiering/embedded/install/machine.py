@@ -41,11 +41,7 @@ def check_cpu(cpuinfo: Path = Path("/proc/cpuinfo")) -> None:
 
 
 def check_system(lock: PackageLock) -> None:
-    """Check the platform and the C library.
-
-    Raises:
-        Unavailable: the packages would not run here.
-    """
+    """Raise Unavailable if the locked packages cannot run on this machine's platform or C library."""
     if lock.platform != current_platform():
         cause = f"the package lock file is for {lock.platform}, but this machine is {current_platform()}"
         raise Unavailable("install", "servers", cause, "Set TIERING_SERVERS_LOCK to a lock file for this platform.")
@@ -80,11 +76,7 @@ def check_prefix(prefix: Path) -> None:
 
 
 def check_space(directory: Path, needed_bytes: int) -> None:
-    """Check the free disk space.
-
-    Raises:
-        StackError: it is not enough.
-    """
+    """Raise StackError if the directory's disk has less than `needed_bytes` of free space."""
     if (free_bytes := shutil.disk_usage(directory).free) < needed_bytes:
         free_mb = free_bytes / 1e6
         needed_mb = needed_bytes / 1e6

@@ -37,7 +37,10 @@ CONFIGURATION = "[storage]\nttl_sweep_seconds = 0\n"
 
 
 def needs_migration(state: StackState) -> bool:
-    """Return whether the stack's MongoDB directory was written by SecantusDB: `mongod` always has a key file."""
+    """Return whether the embedded MongoDB's directory was written by SecantusDB, the server that earlier releases used.
+
+    Such a directory is recognized by its lack of a key file.
+    """
     directory = state.directory / "mongo"
     return (directory / "data").exists() and not (directory / "members.key").exists()
 
@@ -51,7 +54,7 @@ def is_unfinished(state: StackState) -> bool:
 
 
 def needs_backup(state: StackState) -> bool:
-    """Return whether the directory was migrated and has not been backed up since."""
+    """Return whether the MongoDB directory was migrated from SecantusDB and has not been backed up since."""
     return (state.directory / "mongo" / NEEDS_BACKUP).exists()
 
 
@@ -120,7 +123,7 @@ def _secantus_command(state: StackState, program: Path) -> ServerCommand:
 
 
 def _find_url(state: StackState) -> str | None:
-    """Find the URL that the old server accepts; None while it does not answer."""
+    """Return a URL with a login that the old SecantusDB server accepts, or None if it does not answer yet."""
     from pymongo import MongoClient
     from pymongo.errors import PyMongoError
 

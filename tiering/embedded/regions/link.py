@@ -13,11 +13,14 @@ from tiering.embedded.state import StackState, write_private
 
 
 class RegionLink:
-    """Forwards local ports to the services of another region. Its process, ports and files are named `line`.
+    """Simulates the network between two regions by forwarding local ports to the other region's services.
+
+    Its process, ports and files are named `line`.
 
     Args:
-        state: the state of the region at the near end.
-        targets: for each service, a function that returns its current port. If empty, the routes stay as they are.
+        state: The saved state of the local region.
+        targets: For each remote service, a function that returns its current port. If empty, the routes are not
+            changed.
     """
 
     name = "line"

@@ -46,7 +46,7 @@ class MongoMember(EmbeddedMongo):
         self._link = link
 
     def is_foreign(self) -> bool:
-        """Check whether the directory holds data of another replica set: members of one set share their key."""
+        """Return whether the data directory belongs to another replica set, which shows in a different key file."""
         if not (self._directory / "data").exists():
             return False
         return not self.key_file.exists() or self.key_file.read_text() != self._primary.key_file.read_text()

@@ -1,4 +1,6 @@
-"""The stacks of the other regions, under `regions/`: a replica region and the witness."""
+"""Run the embedded servers of the additional regions: a standby region, and a witness that decides which is the
+primary.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +20,21 @@ from tiering.embedded.standby import StandbyPostgres
 
 WITNESS_BUCKET = "tiering-witness"
 OPLOG_FOLLOWER = "follower"
-"""A process with which earlier releases copied MongoDB. It may still be running after an upgrade."""
+"""The name of a process that earlier releases used to replicate MongoDB. It may still be running after an upgrade."""
 REPLICA_ONLY = (OPLOG_FOLLOWER, RegionLink.name)
 """Processes that run only in a region that replicates another one."""
 
 
 class RegionStack(Stack):
-    """A replica region: it replicates every service of another stack over a simulated link.
+    """The embedded servers of a standby region, which replicate the primary region's servers over a simulated network
+    link.
 
     Args:
-        primary: the primary region's stack, which must be running when this one first starts.
-        name: the name of the region.
-        report: as for `Stack`.
-        directory: the directory of a former primary region; default: a directory under that of `primary`.
+        primary: The primary region's servers, which must be running when this region first starts.
+        name: The name of the region.
+        report: A callback that receives progress messages.
+        directory: The directory of a former primary region to reuse. The default is a new directory below that of
+            `primary`.
     """
 
     def __init__(

@@ -26,7 +26,9 @@ STOP_SECONDS_MAX = 10.0
 
 @contextmanager
 def scratch_directory(parent: Path | None, prefix: str) -> Iterator[Path]:
-    """Create a private directory for the block. `prefix` starts with one of PREFIXES."""
+    """Create a private temporary directory for a server, and remove it after the block. `prefix` must start with one of
+    PREFIXES.
+    """
     assert prefix.startswith(PREFIXES), prefix
     remove_abandoned(parent)
     with locked_directory(prefix, parent) as directory:

@@ -21,7 +21,9 @@ def scratch_mongo(parent: Path | None = None) -> Iterator[SecretStr]:
 
 @contextmanager
 def scratch_s3(parent: Path | None = None) -> Iterator[Stack]:
-    """Start an empty object store; yield the stack, whose `s3` has the URL, the credentials and a client."""
+    """Start a temporary, empty S3 server within the block. The yielded object's `s3` has its URL, credentials and a
+    client.
+    """
     with scratch_directory(parent, "tiering-scratch-") as path, Stack(path, {"s3"}, may_download=False) as stack:
         yield stack
 
