@@ -1,10 +1,11 @@
-"""The lake service: a server that sends the rows of lake files to postgres_fdw, so PostgreSQL can read cold rows.
+"""A server that lets PostgreSQL read the Parquet files on S3 as foreign tables, through postgres_fdw.
 
-A *slice* is a foreign table for one time range of a dataset. A *probe* is a foreign table without rows, through which
-the service learns a query's columns and conditions. The conditions that it understands are called *hints*.
+The manual calls it the *lake service*. A *slice* is a foreign table for one time range of a dataset. A *probe* is a
+foreign table without rows, through which the service learns a query's columns and conditions. The conditions that it
+understands are called *hints*.
 
-The querying transaction's snapshot of the ledger determines which files are read. Hints only skip rows, and PostgreSQL
-still evaluates every condition.
+The querying transaction itself lists the files to read, so it sees a consistent snapshot. Hints only skip rows, and
+PostgreSQL still evaluates every condition.
 
 Start with plan/statements.py (every statement that the service accepts), session.py and slices.py. service.py runs the
 listener, and login.py authenticates clients.

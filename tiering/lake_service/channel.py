@@ -73,14 +73,14 @@ class Channel:
             self._timed_socket().sendall(content)
 
     def flush(self, content: bytes = b"") -> None:
-        """Send what is queued, and then `content`."""
+        """Send the buffered messages, followed by `content`."""
         output = self._output + content
         self._output = bytearray()
         if output:
             self._timed_socket().sendall(output)
 
     def cut(self) -> None:
-        """End the connection, from any thread."""
+        """Shut down the connection. This may be called from any thread."""
         with suppress(OSError):
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # not SSLSocket's, which would turn TLS off
 

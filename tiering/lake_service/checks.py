@@ -36,7 +36,8 @@ from tiering.stores.postgres.lake_server import read_token
 
 @dataclass(frozen=True, slots=True)
 class ServedTable:
-    """A dataset that the lake service serves, with its columns and the secret token that its views send.
+    """A table whose rows on S3 may be read through postgres_fdw, with its columns and the secret token that its views
+    send.
 
     `migration` describes the schema changes that have not been applied to the moved rows.
     """
@@ -60,11 +61,12 @@ class ServedTable:
             raise Refusal(SqlState.INVALID_AUTHORIZATION, cause, hint)
 
     def require_columns(self, field_ids: Collection[int]) -> dict[int, Column]:
-        """Return the requested columns and the time column by field ID, checking that their lake values are current.
+        """Return the requested columns and the time column, by Iceberg field ID.
 
         Raises:
-            Refusal: the table has no such column.
-            IncompatibleColumns: a conversion is open, or is needed.
+            Refusal: The table has no such column.
+            IncompatibleColumns: A migration has changed a column, and `tiering convert` has not yet updated the files
+                on S3.
         """
         dataset = self.dataset
         changes = self.migration.changes
@@ -97,9 +99,9 @@ def describe_table(stores: Stores, name: str) -> ServedTable:
 
 
 def count_rows(stores: Stores, request: CountRows) -> int:
-    """Return the number of cold rows in a time range according to the ledger, for ANALYZE.
+    """Return the recorded number of rows on S3 in a time range, as an estimate for PostgreSQL's ANALYZE.
 
-    Return 0 for a probe table, or for a dataset that is not served.
+    Return 0 for a dataset that is not served, or for the empty helper tables that only reveal a query's conditions.
     """
     dataset = stores.policies.dataset(request.dataset)
     if dataset is None or dataset.cold_rows is not ColdRows.READ:
@@ -110,12 +112,12 @@ def count_rows(stores: Stores, request: CountRows) -> int:
 
 
 def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:
-    """Look up each file listed in a request in the ledger, and return the records of their units.
+    """Check that each Parquet file in a request really belongs to the dataset, and return the files' records.
 
-    A file is accepted if it is a cold unit's current file, or an old file that a later move has put in the trash.
+    A file is accepted if it is current, or if it was replaced recently and has not been cleaned up yet.
 
     Raises:
-        Refusal: the ledger has no such file of this dataset. No other location is ever opened.
+        Refusal: Tiering has no record of such a file for this dataset. No other location is ever opened.
     """
     records = []
     with stores.warm.transaction("read", scan.dataset, read_only=True) as connection:

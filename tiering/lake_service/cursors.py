@@ -1,6 +1,6 @@
-"""Manage the cursors that postgres_fdw opens in one lake service session.
+"""Manage the cursors that postgres_fdw opens in one session.
 
-To read from the lake, a session must hold one of the service's limited reader slots.
+Only a limited number of sessions may read from S3 at once. A session must first acquire one of these reader slots.
 """
 
 from __future__ import annotations
@@ -60,7 +60,9 @@ class SessionCursors:
         return self._reader is not None and not any(cursor.batches for cursor in self._cursors.values())
 
     def admit(self) -> SliceReader:
-        """Wait for a reader slot if the session has none, and return its SliceReader. Raises Refusal on timeout."""
+        """Wait until the session may read from S3, and return its reader. Raises Refusal if no slot becomes free in
+        time.
+        """
         if self._reader is None:
             stores = self._current_stores()
             deadline = time.monotonic() + self._usage.limits.wait_seconds

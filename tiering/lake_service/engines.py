@@ -19,7 +19,7 @@ _FORGET_FILES = "SET enable_external_file_cache = false; SET enable_external_fil
 
 
 class Engine:
-    """A DuckDB instance, which keeps the credentials with which it was opened."""
+    """A DuckDB instance, together with the S3 credentials that it was opened with."""
 
     def __init__(self, stores: Stores, memory_bytes: int) -> None:
         self.credentials = stores.objects.credentials()

@@ -22,7 +22,9 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 def bind_hints(dataset: Dataset, hints: Sequence[Hint], columns: Mapping[int, Column]) -> list[BoundFilter]:
-    """Convert hints to filters by parsing their values as their columns' types. Unusable hints are dropped."""
+    """Convert a query's simple conditions to filters, parsing each value as its column's type. Unusable ones are
+    dropped.
+    """
     filters = []
     for hint in hints:
         with suppress(ValueError, OverflowError):  # such as `infinity`, or a year BC
@@ -59,7 +61,7 @@ def _parse_time(text: str) -> datetime:
 
 
 def skip_by_time(scan: DatasetScan, files: Sequence[ListedFile]) -> tuple[ListedFile, ...]:
-    """Return the files that can have a row within a scan's bounds on the time."""
+    """Return only those Parquet files whose time range overlaps the query's conditions on the time column."""
     for bound in scan.bounds:
         if bound.column == scan.dataset.time_column and bound.operator == "=":
             times = sorted(filter(None, map(time_axis(scan.dataset).position_of, bound.values)))
@@ -68,7 +70,7 @@ def skip_by_time(scan: DatasetScan, files: Sequence[ListedFile]) -> tuple[Listed
 
 
 def filter_condition(bound: BoundFilter, column: Column) -> str:
-    """Return a filter as a condition for DuckDB."""
+    """Format a column filter as a SQL condition for DuckDB."""
     literals = []
     for value in bound.values:
         if isinstance(value, datetime):

@@ -13,7 +13,7 @@ from tiering.lake_service.plan.wire import Refusal, SqlState
 POLL_SECONDS = 0.1
 """How often a waiting session checks whether it was cancelled."""
 SMALL_MESSAGE_BYTES = 1 << 14
-"""The largest message of a client that has not logged in, or has not been admitted as a reader."""
+"""The maximum message size for a client that has not logged in yet, or is still waiting to read from S3."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,7 @@ class ServiceUsage:
         self._lock = threading.Lock()
 
     def count(self, **amounts: int) -> None:
-        """Add to the counts."""
+        """Add the given amounts to the service's counters. Thread-safe."""
         with self._lock:
             self.counts.update(amounts)
 
@@ -126,6 +126,6 @@ class Cancellation:
 
 
 def out_of_memory(cause: str, advice: str = "") -> Refusal:
-    """Return the error for a statement that needs more than a reader's memory."""
+    """Build the error for a statement that needs more memory than one session may use."""
     hint = f"Select fewer columns, or raise TIERING_LAKE_SERVICE_READER_BYTES. {advice}"
     return Refusal(SqlState.OUT_OF_MEMORY, cause, hint.rstrip())

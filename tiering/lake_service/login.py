@@ -28,7 +28,7 @@ _SERVER_PARAMETERS = {
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """A client's first message after the choice of encryption. `binding_hash` is empty without TLS."""
+    """The first message that a PostgreSQL client sends after TLS negotiation. `binding_hash` is empty without TLS."""
 
     body: bytes
     binding_hash: bytes

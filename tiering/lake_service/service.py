@@ -19,7 +19,10 @@ POLICY_POLL_SECONDS = 2.0
 
 
 class LakeService(Service):
-    """Serves cold rows to postgres_fdw. It follows edits of the policy file, and is idle until a dataset needs it."""
+    """The background service that lets PostgreSQL read rows on S3 through postgres_fdw.
+
+    It follows edits of the policy file, and stays idle until a dataset needs it.
+    """
 
     def __init__(self, report: Reporter, settings: Settings | None = None) -> None:
         self._report = report

@@ -25,7 +25,7 @@ TERMINATE = b"X"
 
 
 class Session:
-    """One connection of postgres_fdw, which uses the extended protocol only to declare cursors."""
+    """Handles one connection from postgres_fdw, which uses the extended query protocol only to declare cursors."""
 
     def __init__(
         self,

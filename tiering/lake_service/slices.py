@@ -1,4 +1,4 @@
-"""Read a slice (one time range of a dataset) from the lake as batches of text, reusing `tiering query`'s code."""
+"""Read one time range of a dataset from its Parquet files on S3, as batches of text for PostgreSQL to parse."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ Batches = Generator[pa.RecordBatch, None, None]
 
 
 class SliceReader:
-    """Reads cold rows from the lake for one session, while that session holds a reader slot.
+    """Reads rows from the Parquet files on S3 for one postgres_fdw session.
 
-    It works in a thread of its own, so that the session can answer a cancellation while a request to a store hangs.
+    It works in a thread of its own, so that the session can answer a cancellation while a request to S3 hangs.
     """
 
     def __init__(self, stores: Stores, usage: ServiceUsage, engines: EnginePool, cancellation: Cancellation) -> None:
@@ -69,7 +69,7 @@ class SliceReader:
             self._engines.give_back(self._engine)
 
     def read(self, request: SliceScan) -> Batches:
-        """Yield a slice's rows as texts that PostgreSQL parses. Raises like `query.api.query`, or Refusal."""
+        """Yield the requested rows in batches, with each value as text that PostgreSQL can parse."""
         batches = self._read(request)
         try:
             while True:
@@ -112,7 +112,7 @@ class SliceReader:
             yield from self._stream(engine, statement, ["VARCHAR" if field else "NULL" for field in request.field_ids])
 
     def _choose_units(self, request: SliceScan, scan: TableScan) -> list[UnitRecord]:
-        """Return the ledger records of the requested files that may contain matching rows.
+        """Return the records of the requested Parquet files that may contain matching rows.
 
         Raises an error if any of those files cannot be read now.
         """

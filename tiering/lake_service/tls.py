@@ -57,7 +57,7 @@ def generate_certificate(scratch_dir: Path | None) -> ServerCertificate:
 
 
 def self_signed_pem(encryption: serialization.KeySerializationEncryption) -> bytes:
-    """Return a new certificate that does not expire, and its key."""
+    """Generate a self-signed certificate that does not expire, and return it with its private key in PEM format."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name.from_rfc4514_string("CN=Tiering lake service")
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())

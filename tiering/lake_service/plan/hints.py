@@ -31,7 +31,9 @@ _ELEMENT = r'"((?:[^"\\]|\\.)*+)"|([^"\\{},]++)'
 
 @dataclass(frozen=True, slots=True)
 class Hint:
-    """A condition of the user's query: the column `field_id` must satisfy `operator` with any one of `texts`."""
+    """A simple condition from the user's query: the column `field_id` compared by `operator` with any one of
+    `texts`.
+    """
 
     field_id: int
     operator: str

@@ -29,7 +29,7 @@ COLUMNS_MAX = 1664
 
 @dataclass(frozen=True, slots=True)
 class ListedFile:
-    """A lake file and its time range, as listed in the querying transaction's snapshot of the ledger."""
+    """A Parquet file on S3 and its time range, as the querying PostgreSQL transaction has listed it."""
 
     begin: datetime
     end: datetime
@@ -38,13 +38,13 @@ class ListedFile:
 
 @dataclass(frozen=True, slots=True)
 class SliceScan:
-    """A request for a dataset's rows in `[begin, end)`.
+    """A request from postgres_fdw for a dataset's rows on S3 in the time range `[begin, end)`.
 
     Attributes:
-        field_ids: of the result's columns; None for a column of NULLs.
-        files: those of the listed files that overlap the range.
-        token: the first line of `files`, which shows that a view sent the request; empty if there is none.
-        has_late_rows: the view needs each row's key, to hide those that are replaced.
+        field_ids: The Iceberg field ID of each result column. None stands for a column of NULLs.
+        files: The listed Parquet files that overlap the time range.
+        token: A secret which shows that the request came through Tiering's view. Empty if there is none.
+        has_late_rows: Whether the view needs each row's key, to hide rows that newer versions have replaced.
     """
 
     dataset: str
@@ -59,9 +59,10 @@ class SliceScan:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The columns and conditions that a query needs for `[begin, end)`, learned from its scan of a probe table.
+    """The columns and conditions that a query uses in the time range `[begin, end)`.
 
-    `field_ids` are all the columns that the query selects, filters on or sorts by.
+    They are learned from the query's scan of an empty helper table. `field_ids` are all the columns that the query
+    selects, filters on or sorts by.
     """
 
     begin: datetime
@@ -72,7 +73,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Declare:
-    """A parsed DECLARE CURSOR. If `scan` is None, the cursor is a probe or ANALYZE's sample, and returns no rows."""
+    """A parsed DECLARE CURSOR statement. If `scan` is None, the cursor returns no rows, as for ANALYZE's sample."""
 
     cursor: str
     width: int
@@ -161,7 +162,7 @@ _FILE_LINE = re.compile(rf"^({_SECONDS}) ({_SECONDS}) (.+)", re.MULTILINE)
 
 
 def parse_statement(text: str, parameters: Sequence[str | None] = ()) -> Statement:
-    """Parse a statement. Raises Refusal."""
+    """Parse a SQL statement from postgres_fdw. Raises Refusal for any statement that the service does not support."""
     if match := re.fullmatch(rf"FETCH ({_NUMBER}) FROM (c{_NUMBER})", text):
         return Fetch(match[2], int(match[1]))
     if match := _DECLARE.fullmatch(text):
@@ -191,7 +192,8 @@ def parse_statement(text: str, parameters: Sequence[str | None] = ()) -> Stateme
 
 
 def apply_probes(declaration: Declare, open_cursors: Iterable[Declare]) -> Declare:
-    """Add the hints of a query's open probe cursor to its scan of cold rows, and drop unused columns if possible.
+    """Add the conditions that were learned about a query to its scan of rows on S3, and drop unused columns if
+    possible.
 
     `open_cursors` must be in the order in which they were declared.
 

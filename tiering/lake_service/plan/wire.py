@@ -159,7 +159,7 @@ def read_bind(body: bytes) -> list[str | None]:
 
 
 def message(kind: bytes, body: bytes = b"") -> bytes:
-    """Frame a message."""
+    """Build a PostgreSQL protocol message from its type byte and its body."""
     return kind + (len(body) + 4).to_bytes(4) + body
 
 
