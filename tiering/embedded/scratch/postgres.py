@@ -108,7 +108,7 @@ class LocalScratchPostgres(ScratchPostgres):
 
     @contextlib.contextmanager
     def start_empty(self, initdb: str) -> Iterator[ScratchServer]:
-        """Create an empty PostgreSQL cluster with the given `initdb` options, and run a temporary server on it."""
+        """Create an empty PostgreSQL cluster with the program `initdb`, and run a temporary server on it."""
         with self.directory() as directory:
             data = directory / "data"
             superuser = "tiering_scratch"
