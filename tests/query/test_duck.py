@@ -1,4 +1,4 @@
-"""DuckDB loads only signed extensions, although signatures are verified once per process."""
+"""How DuckDB is opened: offline, alike in every version, and only with signed extensions."""
 
 from __future__ import annotations
 
@@ -16,6 +16,21 @@ from tiering.stores.objects.s3 import S3Objects
 pytestmark = pytest.mark.slow
 
 NOWHERE = S3Objects("http://127.0.0.1:1", "none", SecretStr("key"), SecretStr("secret"), "us-east-1")
+
+
+def test_no_extension_is_downloaded_and_a_missing_one_is_named() -> None:
+    with duckdb_connection(NOWHERE) as engine:
+        query = "SELECT current_setting('autoinstall_known_extensions'), current_setting('autoload_known_extensions')"
+        assert engine.execute(query).fetchall() == [(False, False)]
+        assert engine.filesystem_is_registered("s3") == (_extension_path("httpfs") is None)
+    with pytest.raises(errors.SettingsError, match="Install duckdb-extension-spatial=="):
+        duckdb_connection(NOWHERE, extensions=["spatial"])
+
+
+def test_operators_mean_the_same_in_every_version() -> None:
+    with duckdb_connection(None) as engine:
+        row = engine.execute("SELECT 'ab' ~ 'a', 1 % 0, 1 // 0, list_transform([1], x -> x + 1)").fetchone()
+    assert row == (False, None, None, [2])
 
 
 def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

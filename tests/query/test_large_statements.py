@@ -11,9 +11,16 @@ from tests.lake_service.slices import BEGIN, SlicedTable
 from tests.support.growth import calls
 from tiering.context import open_current_stores
 from tiering.query.api import query
-from tiering.query.parsing import CHARACTERS_MAX, CONSTANT_DEPTH_MAX, DEPTH_MAX, TOKENS_MAX, parse_select
+from tiering.query.parsing import (
+    CHARACTERS_MAX,
+    CONSTANT_DEPTH_MAX,
+    DEPTH_MAX,
+    REWRITTEN_DEPTH_MAX,
+    TOKENS_MAX,
+    parse_select,
+)
 from tiering.query.plan.syntax import BadQuery
-from tiering.query.stores.duck import duckdb_connection
+from tiering.query.stores.duck import IS_VERSION_1, duckdb_connection
 
 LITERALS = {
     "id": str,
@@ -51,7 +58,9 @@ def test_long_list_needs_no_statement_per_value(site, column):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("column", "depth"), [("id", DEPTH_MAX), ("amount", 200)])
+@pytest.mark.parametrize(
+    ("column", "depth"), [("id", DEPTH_MAX), ("amount", 200 if IS_VERSION_1 else REWRITTEN_DEPTH_MAX)]
+)
 def test_deep_expression_takes_linear_work(site, column, depth):
     def count_calls(terms):
         statement = f"SELECT sum({' + '.join([column] * terms)}) FROM twin WHERE id < {' + '.join(['id'] * terms)}"
@@ -60,6 +69,15 @@ def test_deep_expression_takes_linear_work(site, column, depth):
     limit = sys.getrecursionlimit()
     assert count_calls(depth - 2) < 5 * count_calls(depth // 4)
     assert sys.getrecursionlimit() == limit
+
+
+@pytest.mark.slow
+def test_a_deep_statement_that_must_be_rewritten_is_answered_or_refused_with_a_remedy(site):
+    terms = " + ".join(["amount"] * 100)
+    assert_same(site, f"SELECT sum(({terms}) + ({terms})) FROM twin")
+    if not IS_VERSION_1:
+        with pytest.raises(BadQuery, match=f"the limit is {REWRITTEN_DEPTH_MAX} levels.*Group the terms"):
+            assert_same(site, f"SELECT sum({terms} + {terms}) FROM twin")
 
 
 @pytest.mark.parametrize(

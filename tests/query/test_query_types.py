@@ -10,8 +10,10 @@ import pytest
 
 from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import days_ago
+from tiering.query.stores.duck import IS_VERSION_1
 
 BARS = ["--dataset", "index_bars", "--set", "market=US", "--set", "timeframe=1d", "--set", "source=mine"]
+
 WIDE = "1234567890123456789012345678901234567890"
 
 # column → its type, and its values in the rows a to f. One more row has only NULL.
@@ -114,6 +116,9 @@ REFUSED = {
     "SELECT replace(email, 'a', '') FROM t": ("email", "SELECT replace(lower(email::text), 'a', '') FROM t"),
     "SELECT max(params->'n') FROM t": ("params", "SELECT max((params->>'n')::double) FROM t"),
 }
+if not IS_VERSION_1:  # the parser of DuckDB 1.5 turns this ORDER BY into a call of list_sort
+    del REFUSED["SELECT list(rating ORDER BY rating) FROM t"]
+    TRANSLATED["SELECT unnest(list(rating ORDER BY rating)) FROM t"] = "SELECT rating FROM t ORDER BY rating"
 
 
 @pytest.fixture

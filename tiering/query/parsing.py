@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import accumulate
 
+from tiering.errors import PermanentError
 from tiering.query.plan.syntax import BadQuery, Node, measure_constant_depth, measure_depth, require_select
 from tiering.query.stores import duck
 
@@ -19,6 +20,8 @@ CONSTANT_DEPTH_MAX = 200
 
 DuckDB evaluates a constant operand again at each level, so a sum of 800 numbers would take 20 s.
 """
+REWRITTEN_DEPTH_MAX = 120
+"""The approximate depth beyond which DuckDB 2 cannot turn a changed syntax tree back into SQL."""
 
 _ORDINARY_DEPTH_MAX = 64
 _FRAMES_PER_LEVEL = 10
@@ -37,11 +40,11 @@ def parse_select(engine: duck.Connection, text: str) -> Iterator[Node]:
     """
     if len(text) > CHARACTERS_MAX:
         raise _too_long_error(len(text), CHARACTERS_MAX, "characters")
-    tokens = duck.find_tokens(text) if len(text) > TOKENS_MAX or text.count("(") > DEPTH_MAX else {}
+    tokens = duck.list_token_starts(text) if len(text) > TOKENS_MAX or text.count("(") > DEPTH_MAX else []
     if len(tokens) > TOKENS_MAX:
         raise _too_long_error(len(tokens), TOKENS_MAX, "tokens (words, values and commas)")
     # Checked before parsing, because DuckDB 2 needs gigabytes of memory for a few thousand unclosed parentheses.
-    if max(accumulate({b"(": 1, b")": -1}.get(token, 0) for token in tokens.values()), default=0) > DEPTH_MAX:
+    if max(accumulate({b"(": 1, b")": -1}.get(token, 0) for token in tokens), default=0) > DEPTH_MAX:
         raise _too_deep_error()
     with ExitStack() as stack:
         try:
@@ -58,7 +61,12 @@ def parse_select(engine: duck.Connection, text: str) -> Iterator[Node]:
             stack.enter_context(_allow_deep_recursion())
             # This pass is cubic in the depth: it takes 3 s for a sum of 600 terms.
             engine.execute("SET disabled_optimizers = 'common_subexpressions'")
-        yield require_select(tree)
+        try:
+            yield require_select(tree)
+        except PermanentError as exc:
+            if "JSON exceeds the maximum nesting depth" in exc.cause:
+                raise _too_deep_error("a statement that DuckDB 2 must rewrite", REWRITTEN_DEPTH_MAX) from None
+            raise
 
 
 @contextmanager

@@ -206,8 +206,8 @@ def _execute(engine: duck.Connection, text: str, spool: ResultSpool | None) -> p
     """Run a statement and return its result. With `spool`, write the rows there and return an empty table."""
     if spool is None:
         return duck.run_select(engine, text).to_arrow_table()
-    relation = engine.sql(duck.remove_semicolons(text))
-    relation.create_view("tiering result")
+    relation = engine.sql(text)
+    engine.register("tiering result", relation)
     spool.fill(stream_result(engine, 'FROM "tiering result"', types=list(map(str, relation.types))))
     return pa.Table.from_batches([], spool.schema).rename_columns(relation.columns)
 

@@ -208,15 +208,6 @@ def run_select(connection: duckdb.DuckDBPyConnection, statement: str, parameters
     return connection.execute(statement, parameters) if IS_VERSION_1 else connection.sql(statement, params=parameters)
 
 
-def remove_semicolons(statement: str) -> str:
-    """Remove the semicolons around a statement, because DuckDB 2 cannot create a view from it otherwise."""
-    text = bytearray(statement.encode())
-    for offset, first_byte in find_tokens(statement).items():
-        if first_byte == b";":
-            text[offset] = ord(" ")
-    return text.decode()
-
-
 def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
     """Return the syntax tree of a text, or the description of its syntax error."""
     with map_errors("parse", "SQL"):
@@ -224,10 +215,10 @@ def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str
     return dict(json.loads(tree))
 
 
-def find_tokens(statement: str) -> dict[int, bytes]:
-    """Map the byte offset of each word, constant and operator of a text to its first byte, without parsing the text."""
+def list_token_starts(statement: str) -> list[bytes]:
+    """List the first byte of each word, constant and operator of a text, without parsing the text."""
     encoded = statement.encode()
-    return {offset: encoded[offset : offset + 1] for offset, _ in duckdb.tokenize(statement)}
+    return [encoded[offset : offset + 1] for offset, _ in duckdb.tokenize(statement)]
 
 
 def query_text(connection: duckdb.DuckDBPyConnection, select: Mapping[str, Any]) -> str:
