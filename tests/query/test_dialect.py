@@ -12,6 +12,7 @@ from tiering.context import load_policies
 from tiering.query.api import query
 from tiering.query.plan import dialect
 from tiering.query.plan.syntax import BadQuery
+from tiering.query.stores.duck import IS_VERSION_1
 from tiering.stores.opening import open_stores
 
 pytestmark = pytest.mark.slow
@@ -58,14 +59,8 @@ def test_tpch_is_answered_as_by_postgresql(site):
 def test_every_difference_has_a_warning(site):
     queries = DASHBOARD.queries()
     comparison, warned = compare(site, queries)
-    assert set(comparison.failed) == {
-        "month_label",
-        "date_bin",
-        "json_contains",
-        "json_filter",
-        "gap_fill",
-        "group_by_key",
-    }
+    refused_by_version_1 = {"json_filter", "gap_fill"} if IS_VERSION_1 else set()
+    assert set(comparison.failed) == {"month_label", "date_bin", "json_contains", "group_by_key", *refused_by_version_1}
     assert all("--engine postgres" in error for error in comparison.failed.values())
     dialect_names = {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast", "rollup"}
     assert warned == {*dialect_names, "top_amounts"}
@@ -165,9 +160,12 @@ def test_refused_sql_has_a_hint_that_works(site):
             "time_bucket(interval '7 days', min(created_at), timestamptz '2026-01-05')",
         ),
     ):
-        with pytest.raises(BadQuery) as refused:
-            run(site, f"SELECT {expression} FROM events")
-        assert hint in refused.value.hint
+        if hint == "parentheses" and not IS_VERSION_1:  # DuckDB 2 parses `->>` as PostgreSQL does
+            remedy = expression
+        else:
+            with pytest.raises(BadQuery) as refused:
+                run(site, f"SELECT {expression} FROM events")
+            assert hint in refused.value.hint
         assert run(site, f"SELECT {remedy} FROM events")[0] == site.twin(f"SELECT {expression} FROM events")
 
 

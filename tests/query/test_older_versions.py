@@ -35,7 +35,7 @@ def test_the_lake_is_streamed_past_newer_versions(tmp_path):
         fill_superseded(engine, scan, [(pa.array(names), begin, end) for names, begin, end in ranges])
         engine.execute("""INSERT INTO "news superseded" VALUES ('b', '-infinity', 'infinity')""")
         define_view(engine, scan, [file])
-        found = engine.execute("FROM news ORDER BY ALL").to_arrow_table().to_pylist()
+        found = engine.sql("FROM news ORDER BY ALL").to_arrow_table().to_pylist()
         ((_, plan),) = engine.execute("EXPLAIN (FORMAT json) FROM news").fetchall()
 
     def is_hidden(name, at):

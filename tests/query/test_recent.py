@@ -12,6 +12,7 @@ from tests.support.setups.installation import Installation
 from tiering.context import open_current_stores
 from tiering.query.api import query
 from tiering.query.plan.newest import UNNESTING_FUNCTIONS
+from tiering.query.stores.duck import run_select
 
 pytestmark = pytest.mark.slow
 
@@ -111,7 +112,7 @@ def compare(stores, twin, statement):
     """Require the twin's answer, and return how much came from each place."""
     fetched = Counter()
     result = query(stores, statement, progress=lambda place, count: fetched.update({place: count}), warn=pytest.fail)
-    expected = twin.execute(statement).to_arrow_table()
+    expected = run_select(twin, statement).to_arrow_table()
     assert [column.to_pylist() for column in result.columns] == [column.to_pylist() for column in expected.columns]
     return fetched
 

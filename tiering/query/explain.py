@@ -81,12 +81,14 @@ def _describe_scan(stores: Stores, scan: DatasetScan) -> Iterator[str]:
 
 
 def _describe_operators(operator: Mapping[str, Any], depth: int) -> Iterator[str]:
-    name = operator.get("operator_name", "").strip()
-    if name not in ("", "EXPLAIN_ANALYZE", "PROJECTION"):
+    # The second key of each pair is that of DuckDB 2.
+    name = operator.get("operator_name", operator.get("name", "")).strip()
+    if name not in ("", "EXPLAIN_ANALYZE", "PROJECTION", "RESULT_COLLECTOR"):
         if table := operator["extra_info"].get("Table"):
             name += f" on {table.rpartition('.main.')[2]}"
-        milliseconds = operator["operator_timing"] * 1000
-        yield f"{'  ' * depth}{name} (rows={operator['operator_cardinality']} time={milliseconds:.1f} ms)"
+        milliseconds = operator.get("operator_timing", operator.get("timing")) * 1000
+        rows = operator.get("operator_cardinality", operator.get("intermediate_rows"))
+        yield f"{'  ' * depth}{name} (rows={rows} time={milliseconds:.1f} ms)"
         depth += 1
-    for child in operator.get("children", ()):
+    for child in operator.get("children", operator.get("operator", ())):
         yield from _describe_operators(child, depth)

@@ -55,7 +55,8 @@ class DatasetView:
         # A sequence counts the NULLs that the statement meets. If there are none, `_exact` is not read, which
         # would cost a request for each lake file. The time column stays plain, so that filters on it reach the files.
         for column in self._lossy_columns() - {self.scan.dataset.time_column}:
-            values[column] = f"coalesce({values[column]}, CASE WHEN {self._count_null} < 0 THEN NULL END)"
+            value = values[column]  # with `THEN NULL`, DuckDB 2 would optimize the counting away
+            values[column] = f"coalesce({value}, CASE WHEN {self._count_null} < 0 THEN {value} END)"
         select_items = [f"{value} AS {quote_identifier(column)}" for column, value in values.items()]
         select_items += [EXACT_COLUMN] if self.need.wants_exact else []
         name = quote_identifier(self.scan.dataset.name)
