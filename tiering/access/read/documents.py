@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tiering.lifecycle import documents as lifecycle_documents
     from tiering.stores.opening import Stores
 else:
-    deletion = extras.COLD.module("tiering.corrections", "raw_id")
+    corrections = extras.COLD.module("tiering.corrections", "raw_id")
     lifecycle_documents = extras.COLD.module("tiering.lifecycle.documents", "ConflictFinder")
     query = extras.COLD.module("tiering.query", "read_lake_documents")
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tiering.stores.opening import Stores
 else:
     api = extras.LIFECYCLE.module("tiering.corrections.api")
-    deletion = extras.LIFECYCLE.module("tiering.corrections", "raw_id")
+    corrections = extras.LIFECYCLE.module("tiering.corrections", "raw_id")
 
 
 log = logging.getLogger(__name__)
