@@ -158,11 +158,9 @@ def _begin_move(
     dataset = request.dataset
     with stores.warm.transaction(effects.operation, target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         open_id = takeover.take_unit(connection, target.unit, effects.action)
-        if not is_same_copy(read_unit(connection, target.unit), target.record):
-            return None
-        if target.record and open_id:
+        if open_id and target.record and is_same_copy(read_unit(connection, target.unit), target.record):
             cancel_move(request.move_context(stores.ledger.read_move(open_id)), connection, effects.noun)
-        old_copy = read_unit(connection, target.unit)
+        old_copy = read_unit(connection, target.unit)  # cancelling a merge can change it
         if not is_same_copy(old_copy, target.record):
             return None
         # A conversion has already converted any leftover copy in the hot database. Other corrections would miss it.
