@@ -1,6 +1,14 @@
-"""The immutable values that all of Tiering shares, such as datasets, policies, units and moves.
+"""The immutable data classes and enums that all other packages share.
 
-A unit is one time range of a dataset. This package reads no clock, file or environment and imports no store.
+The main classes are:
+
+- `Dataset`: a PostgreSQL table, MongoDB collection or S3 prefix that Tiering manages.
+- `Policy`: the ages at which a dataset's rows are moved, compressed and deleted.
+- `Unit`: the rows of one dataset in one time range, such as January's orders. These rows are moved together.
+- `Residence`: where the rows of a time range are stored now.
+- `Move`, `Plan` and `Receipt`: one planned move, all moves that are due, and the result of a move.
+
+This package does no I/O. It reads no clock, file or environment variable, and imports no database code.
 """
 
 from __future__ import annotations
@@ -24,7 +32,7 @@ from tiering.model.time_format import TimeFormat as TimeFormat
 
 
 class Tier(StrEnum):
-    """The tier that holds a unit's authoritative copy."""
+    """The storage tier in which the rows of a time range are currently stored."""
 
     HOT = "hot"
     WARM = "warm"
@@ -46,7 +54,7 @@ _FORM_BY_HOT_STORE = {"postgresql": Form.TABLE, "mongodb": Form.DOCUMENTS, "s3":
 
 
 class Importance(StrEnum):
-    """How sensitive a dataset is to read latency; one term of its placement score."""
+    """How important fast reads are for a dataset. This influences whether its rows are moved earlier or later."""
 
     CRITICAL = "critical"
     IMPORTANT = "important"
@@ -84,7 +92,11 @@ class Transition(StrEnum):
 
 
 class State(StrEnum):
-    """The state of a move. It advances one state at a time, in this order, unless it is quarantined."""
+    """The progress of moving one time range of rows.
+
+    A move passes through the states in order, from PLANNED to RECLAIMED (the old copy has been deleted). A move whose
+    rows fail a check is paused in the state QUARANTINED.
+    """
 
     PLANNED = "PLANNED"
     SEALED = "SEALED"
@@ -97,9 +109,10 @@ class State(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Unit:
-    """The rows of a dataset in the UTC time range `[begin, end)`, which are moved together.
+    """The rows of one dataset in the UTC time range `[begin, end)`, such as January's orders.
 
-    `generation` numbers the versions of these rows.
+    Tiering always moves these rows together. `generation` is a version number, which increases when the moved rows are
+    changed.
     """
 
     dataset: str
@@ -112,13 +125,13 @@ class Unit:
 
     @property
     def name(self) -> str:
-        """The unit without its generation, as commands accept it: `market_bars/2024-01-05`."""
+        """The name by which commands refer to this time range, such as `market_bars/2024-01-05`."""
         whole_day = self.begin.strftime("%H%M%S") == "000000"
         return f"{self.dataset}/{self.begin.strftime('%Y-%m-%d' if whole_day else '%Y-%m-%dT%H')}"
 
     @property
     def slug(self) -> str:
-        """The unit's time as a suffix for table names and object keys: `20240105` or `20240105t08`."""
+        """The start of the time range, formatted for table names and S3 keys: `20240105` or `20240105t08`."""
         whole_day = self.begin.strftime("%H%M%S") == "000000"
         return self.begin.strftime("%Y%m%d" if whole_day else "%Y%m%dt%H")
 
@@ -138,7 +151,10 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The ages at which a data class changes tier, counted from the row's own time. None skips a stage."""
+    """The ages at which rows move to the warm tier, move to the cold tier, are compressed and are deleted.
+
+    Ages are counted from the row's own timestamp. If an age is None, that step is skipped.
+    """
 
     name: str
     hot_to_warm: Span | None
@@ -148,7 +164,7 @@ class Policy:
 
     @property
     def skips_warm(self) -> bool:
-        """Whether the policy has no warm stage. Rows then only pass through the warm tier on their way to the lake."""
+        """Whether rows go from the hot tier to the cold tier (S3), and only pass through the warm tier on the way."""
         return self.hot_to_warm is None and self.warm_to_cold is not None
 
     @property
@@ -159,11 +175,11 @@ class Policy:
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A declared field of a document, which becomes a typed column in the lake and in queries.
+    """A MongoDB document field that the policy file declares, so that it becomes a typed column in Parquet and SQL.
 
     Attributes:
-        path: its path in the document, in dot notation.
-        kind: one of `policy.field_kinds`. EXACT_TEXT holds any value, as canonical extended JSON.
+        path: The field's path in the document, in dot notation.
+        kind: The column's type, one of `policy.field_kinds`. EXACT_TEXT stores any value as canonical Extended JSON.
     """
 
     name: str
@@ -186,10 +202,11 @@ class TenantLookup:
 
 @dataclass(frozen=True, slots=True)
 class TenantRetention:
-    """Rules that expire some tenants' rows early. The value in `column` determines a row's retention.
+    """Rules for deleting some tenants' rows earlier than others. The value in `column` determines a row's retention.
 
     Attributes:
-        keep: (plan, retention) pairs. Without a `lookup`, the column's value is the plan.
+        keep: The retention period of each tenant plan, as (plan name, retention) pairs.
+        lookup: Where to look up a tenant's plan. If None, `column` contains the plan name itself.
     """
 
     column: str
@@ -199,40 +216,43 @@ class TenantRetention:
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """A table, collection or bucket prefix, and how it is tiered. Its policy includes its overrides.
+    """A PostgreSQL table, MongoDB collection or S3 prefix that Tiering manages, with its settings from the policy file.
 
     Attributes:
-        name: identifier, `[a-z][a-z0-9_]*`.
-        hot, warm: the store of each tier: "postgresql", "mongodb" or "s3".
-        time_column, time_path: the column that determines a row's age, and its path in documents if that differs.
-        key: the columns that identify a row. They include the time column, unless `table` is set.
-        unit: length of a unit: whole hours, one day, n days, one month or whole years.
-        fingerprint: columns compared between copies; empty means every column.
-        suite, suite_file: its expectation suite as the policy names it, and the file's path unless it is shipped.
-        sort: order of the rows in a lake file; empty means the key.
-        state: "moves" if it moves by age; "state" for current-state tables, which are only backed up;
-            "declared" if it is known but left alone.
-        fields: the typed columns of a documents dataset, besides `_id` and the time column.
-        subject: the column or field that identifies a person for `tiering erase`; empty if there is none.
-        lock: whether its lake objects are under S3 Object Lock until retention ends.
-        storage: (storage class, age) pairs for its lake objects or files, in order; empty means STANDARD.
-        prefix: the key prefix of a files dataset.
-        time_format, time_zone: how the time is written, and the zone of times that have none.
-        time_epoch, time_shift: the epoch of snowflake IDs in milliseconds since 1970, and their bits after the time.
-        time_tick: the milliseconds in one step of a snowflake ID's time.
-        late: what a plain INSERT does to a row that has left the hot tier: "replace", "keep" or "refuse".
-            For a collection, which documents may replace a moved one: "complete" ones, all ("replace") or none.
-        wait_for_backup: whether a unit may leave a store only once a backup of that store contains it.
-        cold_rows: whether a query of the live view that reaches cold rows omits them, fails or reads them.
-        history_schema: with `cold_rows: read`, the schema of the view that is named like its table.
-        schema: the SQL file that creates its hot table, relative to the policy file; empty if there is none.
-        index: the declared fields of documents that get an index together with the time.
-        table, collection: the owner's existing `schema.name` or collection; empty if it is named after the dataset.
-        table_key: the key as the policy names it, if that lacks the time column, which `key` then adds.
-        parent, children: the datasets whose rows leave together. `parent` does not list its own children.
-        acknowledge: the obstacles that its owner accepts, such as a trigger that takes rows which leave for deleted.
-        replica_lag_seconds: bulk writes wait while a replica is further behind; 0 if they never wait.
-        append_only: whether it has no key, so that no row replaces another. `key` is then the time column alone.
+        name: The dataset's identifier, which matches `[a-z][a-z0-9_]*`.
+        policy: The ages at which rows move, including this dataset's own overrides.
+        hot, warm: The system that stores each tier: "postgresql", "mongodb" or "s3".
+        time_column, time_path: The column that determines a row's age, and its path in documents if that differs.
+        key: The columns that identify a row. They include the time column, unless `table` is set.
+        unit: The length of the time ranges that are moved together: whole hours, n days, one month or whole years.
+        fingerprint: The columns whose checksums are compared to verify a copy. Empty means every column.
+        suite, suite_file: The name of the data quality rules, and the path of their file unless they are built in.
+        sort: The columns by which the rows of a Parquet file are sorted. Empty means the key.
+        state: "moves" if rows are moved as they age, "state" if the table is only backed up, or "declared" if it is
+            left alone.
+        fields: The document fields that become typed columns, besides `_id` and the time column.
+        subject: The column or field that identifies a person for `tiering erase`, if any.
+        lock: Whether S3 Object Lock protects the dataset's Parquet files until their retention ends.
+        storage: The age at which S3 objects enter each storage class, as ordered pairs. Empty means STANDARD.
+        prefix: The S3 key prefix, for a dataset that consists of files.
+        time_format, time_zone: How times are encoded, and the zone of times that do not state one.
+        time_epoch, time_shift: The epoch of snowflake IDs in milliseconds since 1970, and their bits after the time.
+        time_tick: The milliseconds in one step of a snowflake ID's time.
+        late: What happens if an INSERT has the key of a moved row: "replace" that row, "keep" it, or "refuse". For a
+            collection, which documents may replace a moved document: "complete" ones, all ("replace") or none.
+        wait_for_backup: Whether rows must be in a backup of their database before they are moved out of it.
+        cold_rows: Whether a query on the view `live.<dataset>` omits rows on S3, fails on them or reads them.
+        history_schema: With `cold_rows: read`, the schema of the view that has the same name as the table.
+        schema: The SQL file that creates the hot table, relative to the policy file, if any.
+        index: The declared document fields that are indexed together with the time field.
+        table, collection: The application's existing `schema.name` or collection. Empty if it is named after the
+        dataset.
+        table_key: The key as written in the policy file, if that lacks the time column, which `key` then adds.
+        parent, children: The related datasets whose rows are moved together. `parent.children` is left empty.
+        acknowledge: The risks that the user has accepted, such as a DELETE trigger that treats moved rows as deleted.
+        replica_lag_seconds: The replica lag above which bulk writes pause, or 0 to never pause.
+        append_only: Whether the dataset has no key, so that no row replaces another. `key` is then the time column
+            alone.
     """
 
     name: str
@@ -297,7 +317,10 @@ class Dataset:
 
     @property
     def inherited(self) -> dict[str, str]:
-        """The extra columns that a child dataset inherits, mapped to their names in the topmost parent table."""
+        """The extra columns (time and person ID) that a child dataset copies from its topmost parent table.
+
+        The result maps each column's name in the child to its name in that parent.
+        """
         sources = (self.root.time_column, self.root.subject) if self.parent else ()
         return {self.root.name_in_children(source): source for source in sources if source}
 
@@ -335,13 +358,13 @@ class Dataset:
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """Storage and request prices, for a plan's cost estimates.
+    """The storage and request prices that are used to estimate costs.
 
     Attributes:
-        gib_month: (tier or storage class, price per GiB and month) pairs.
-        put_thousand, get_thousand: price per 1,000 requests to the object store.
-        download_gib: (`lake` or `backups`, price per GiB that leaves its object store) pairs.
-        retrieval_gib, minimum_days: (storage class, fee per GiB read, or least days that are billed) pairs.
+        gib_month: The price per GiB and month of each tier or S3 storage class.
+        put_thousand, get_thousand: The price of 1,000 PUT or GET requests to S3.
+        download_gib: The price per GiB downloaded, for the Parquet files (`lake`) and for `backups`.
+        retrieval_gib, minimum_days: For each storage class, the fee per GiB read and the minimum days that are billed.
     """
 
     gib_month: tuple[tuple[str, float], ...] = ()
@@ -355,13 +378,14 @@ class Prices:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Limits on how much earlier or later than the policy says placement may move data.
+    """Limits for the optional feature that moves rarely read data earlier, and frequently read data later.
 
-    The age of a transition may be scaled by a factor between `1 - shift_max` and `1 + shift_max`.
+    The age at which data moves may be scaled by a factor between `1 - shift_max` and `1 + shift_max`.
 
     Attributes:
-        shift_max: a fraction of the age, in [0, 1); 0 disables placement. Retention is never shifted.
-        residency: the minimum time for which a pin stays in effect.
+        shift_max: The largest change, as a fraction of the age in [0, 1). 0 disables the feature. Retention periods are
+            never changed.
+        residency: The minimum time for which a decision to move data earlier or later stays in effect.
     """
 
     shift_max: float = 0.5
@@ -370,11 +394,12 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class Heat:
-    """A dataset's current read rate in accesses per day, from exponentially decayed counters.
+    """How often a dataset is read, in reads per day. Recent reads count more than older ones (exponential decay).
 
     Attributes:
-        since: when counting started; None if there is no data, in which case the rates are meaningless.
-        units, symbols: the rates of those that were read, by unit start and by symbol.
+        since: When counting started. If None, there is no data and the rates are meaningless.
+        units: The read rate of each time range that was read, keyed by the start of the range.
+        symbols: The read rate of each ticker symbol that was read.
     """
 
     since: datetime | None = None
@@ -385,15 +410,15 @@ class Heat:
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One term of a placement score: the observed value, the threshold it crossed, and its contribution.
+    """One factor in the score that decides whether data is moved earlier or later than the policy says.
 
     Attributes:
-        name: "heat", "age" or "importance".
-        value: the observed value as text: `250.0/day`.
-        threshold: the rule it met: `> 100/day`.
-        tier: the tier that this term alone would choose; empty when unknown.
-        weight: its share of the 100 points of all terms.
-        points: +1 hotter, 0, -1 colder.
+        name: The factor: "heat" (read rate), "age" or "importance".
+        value: The observed value as text, such as `250.0/day`.
+        threshold: The rule that the value met, such as `> 100/day`.
+        tier: The storage tier that this factor alone would choose. Empty if unknown.
+        weight: The factor's weight. The weights of all factors add up to 100.
+        points: +1 favors a hotter tier, -1 favors a colder tier, and 0 is neutral.
     """
 
     name: str
@@ -405,7 +430,7 @@ class Term:
 
     @property
     def contribution(self) -> int:
-        """The weighted points that this term adds to the placement score."""
+        """The amount that this factor adds to the total score: its weight times its points."""
         return self.weight * self.points
 
     def __str__(self) -> str:
@@ -414,14 +439,14 @@ class Term:
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """A placement decision that advances or delays one transition of a unit, or of all units of a dataset.
+    """A decision to move one time range, or a whole dataset, earlier or later than the policy says.
 
     Attributes:
-        begin: the unit's start; None applies to every unit that has no pin of its own.
-        symbol: always empty, because one symbol's heat does not move a unit.
-        shift_seconds: positive delays the transition; 0 records the decision to follow the policy.
-        decided_at: when the shift last changed.
-        until: when it expires, unless placement renews it.
+        begin: The start of the time range. None applies to every range that has no decision of its own.
+        symbol: Always empty, because reads of a single ticker symbol do not affect when a time range moves.
+        shift_seconds: How long the move is delayed. A negative value advances it, and 0 follows the policy.
+        decided_at: When `shift_seconds` last changed.
+        until: When the decision expires, unless it is renewed.
     """
 
     dataset: str
@@ -436,12 +461,12 @@ class Pin:
 
 @dataclass(frozen=True, slots=True)
 class Policies:
-    """The parsed and validated policy file. Later code does not validate it again.
+    """The parsed and validated contents of the policy file. Later code does not validate them again.
 
     Attributes:
-        restore_window: how far back the owner may restore the ledger's database with other tools.
-        backup_window: how long the backups of `backup_strategy` need a superseded object to stay in the lake.
-        long_term_window: the longest retention of a weekly, monthly or yearly backup of PostgreSQL.
+        restore_window: How far back users may restore Tiering's metadata database with their own backup tools.
+        backup_window: How long a replaced Parquet file must stay on S3, because Tiering's backups may refer to it.
+        long_term_window: The longest retention of a weekly, monthly or yearly backup of PostgreSQL.
     """
 
     classes: tuple[Policy, ...]
@@ -464,30 +489,33 @@ class Policies:
         return next((dataset for dataset in self.datasets if dataset.name == name), None)
 
     def of_class(self, data_class: str) -> tuple[Dataset, ...]:
-        """List the tiered datasets of a data class, in the order of the policy file."""
+        """List the datasets whose rows are moved under the named policy (`data_class`), in the order of the policy
+        file.
+        """
         return tuple(d for d in self.datasets if d.policy.name == data_class and d.is_tiered)
 
 
 @dataclass(frozen=True, slots=True)
 class Residence:
-    """A unit's current location and status, according to the ledger.
+    """Where the rows of one time range are stored now, and whether anything is moving or blocking them.
 
     Attributes:
-        unit: with the generation that the authoritative copy holds.
-        location: `schema.table` in PostgreSQL or `s3://bucket/key`.
-        is_compressed: the warm copy is in compressed segments or in TimescaleDB's columnstore.
-        row_count, size_bytes: of the copy; estimates while it is hot.
-        late_count: its rows in the hot table's late partition.
-        move_state, move_transition: of its open move, if any.
-        quarantine, hold: the reason for its move's quarantine and for its legal hold; otherwise empty.
-        storage_class: of its object, if it is cold or a file.
-        lease_owner: the run that holds the lease on its open move; otherwise empty.
-        rehydrated_until: when the warm read copy of a cold unit expires.
-        overlaps: a partition or unit of a different length that its range overlaps; otherwise empty.
-        written_at: when its copy was written; None while it is hot.
-        backed_up_at: when the newest backup of its store started.
-        is_kept: `tiering untier` keeps it in the hot tier.
-        dropped_table: a table of its family that no longer exists; otherwise empty.
+        unit: The time range, with the version number of its current data.
+        location: `schema.table` in PostgreSQL, or `s3://bucket/key`.
+        is_compressed: Whether the rows are compressed in the warm tier, by Tiering or by TimescaleDB.
+        row_count, size_bytes: The number and size of the rows. In the hot tier, these are estimates.
+        late_count: The number of rows that were written after the range was moved, and are waiting to be merged.
+        move_state, move_transition: The state and kind of the range's unfinished move, if any.
+        quarantine: Why the move was paused after a failed check, or empty.
+        hold: The reason for a legal hold on the range, or empty.
+        storage_class: The S3 storage class, if the data is on S3.
+        lease_owner: The run that has locked the unfinished move, or empty.
+        rehydrated_until: When the temporary warm-tier copy of the range's S3 data expires.
+        overlaps: The name of a partition or time range of a different length that overlaps this range, or empty.
+        written_at: When the rows were written to `location`. None in the hot tier.
+        backed_up_at: When the newest backup of the database that stores the rows started.
+        is_kept: Whether `tiering untier` has marked the range to stay in the hot tier.
+        dropped_table: The dataset's table, or a parent or child table, that no longer exists. Otherwise empty.
     """
 
     unit: Unit
@@ -513,7 +541,7 @@ class Residence:
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """A reason why a unit is not moved now, with a stable `code`, a readable `text` and an optional end time."""
+    """A reason why a time range is not moved now: a stable `code`, a message, and optionally when the reason ends."""
 
     code: str
     text: str
@@ -522,7 +550,7 @@ class Reason:
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One planned transition of one unit."""
+    """A planned operation on the rows of one time range, such as moving them to the warm tier or compressing them."""
 
     unit: Unit
     transition: Transition
@@ -536,7 +564,7 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class Stay:
-    """A unit that a plan does not move, with at least one reason why."""
+    """A time range that will not be moved now, with at least one reason why."""
 
     unit: Unit
     tier: Tier
@@ -544,13 +572,16 @@ class Stay:
 
     @property
     def next_date(self) -> datetime | None:
-        """The earliest time at which one of the reasons ends."""
+        """The earliest time at which one of the reasons for not moving the rows ends, or None if none has an end."""
         return min((reason.until for reason in self.reasons if reason.until), default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The moves that are due at `now`, and why the other units stay. Planning writes nothing."""
+    """The moves that are due for a dataset at `now`, and the reasons why its other time ranges are not moved.
+
+    Computing a plan writes nothing.
+    """
 
     dataset: str
     now: datetime
@@ -561,7 +592,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The result of a move, complete or not."""
+    """The result of moving one time range: the state that the move reached, with row count, sizes and duration."""
 
     unit: Unit
     transition: Transition

@@ -1,7 +1,8 @@
-"""Data model of backups. A *backup* is one restorable set of objects; a *log* is a store's WAL or oplog.
+"""Data classes that describe backups, backup schedules, and archived WAL and oplog.
 
-Positions are strings in the store's own notation and are comparable only within one incarnation: an LSN such as
-`0/3000028` for PostgreSQL, `seconds,increment` for MongoDB, an offset for Redis, and empty for other stores.
+A *position* is a place in a database's change log, written in that database's notation: an LSN such as `0/3000028` for
+PostgreSQL, `seconds,increment` for MongoDB, and an offset for Redis. For other systems it is empty. Every restore
+starts a new history of the server (an *incarnation*), and positions from different histories cannot be compared.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from enum import StrEnum
 from typing import cast
 
 PLATFORM = "platform"
-"""The source name of the MongoDB of TradingAgents-CN. It is backed up, but is no part of drills and recoveries."""
+"""The name under which the MongoDB of TradingAgents-CN is backed up. Recoveries and recovery tests do not restore
+it.
+"""
 
 
 class StoreName(StrEnum):
-    """A store that is backed up."""
+    """The databases and other kinds of data that Tiering can back up."""
 
     POSTGRESQL = "postgresql"
     MONGODB = "mongodb"
@@ -61,14 +64,17 @@ PGBACKREST_SUFFIX = "-pgbackrest"
 
 
 def method_of(backup_id: str) -> BackupMethod:
-    """Return the method of a PostgreSQL backup."""
+    """Return whether a PostgreSQL backup is physical, logical or taken by pgBackRest, based on the suffix of its ID."""
     if backup_id.endswith(LOGICAL_SUFFIX):
         return BackupMethod.LOGICAL
     return BackupMethod.PGBACKREST if backup_id.endswith(PGBACKREST_SUFFIX) else BackupMethod.PHYSICAL
 
 
 class BackupState(StrEnum):
-    """How far a backup has been verified. Each state is recorded once, and only FAILED overrides an earlier one."""
+    """The verification status of a backup: uploaded, read back (VERIFIED), test-restored (PROVEN) or failed.
+
+    Each state is recorded once, and only FAILED overrides an earlier state.
+    """
 
     UPLOADED = "UPLOADED"
     VERIFIED = "VERIFIED"
@@ -78,13 +84,13 @@ class BackupState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class StoredObject:
-    """An encrypted object in the backup repository (the vault).
+    """An encrypted object in the backup repository.
 
     Attributes:
-        name: its name in the vault. The encryption authenticates it, so objects cannot be swapped.
-        size_bytes: size of the plaintext.
-        stored_bytes: size after compression and encryption.
-        sha256: hex digest of the stored object; empty if it was not looked up.
+        name: The object's name. The encryption authenticates the name, so objects cannot be swapped.
+        size_bytes: The size before compression and encryption.
+        stored_bytes: The size after compression and encryption.
+        sha256: The hex digest of the stored object. Empty if it was not looked up.
     """
 
     name: str
@@ -112,16 +118,19 @@ CLOCK_AHEAD_MAX = timedelta(hours=24)
 """How far two clocks may differ. A backup that is dated further in the future has an unknown age."""
 
 UPLOAD_SECONDS = {StoreName.POSTGRESQL: 0.2, StoreName.MONGODB: 0.4}
-"""How long an archiver collects commits for one upload, by default."""
+"""The default number of seconds for which the WAL or oplog archiver collects commits before it uploads them."""
 
 IDLE_UPLOAD_SECONDS_MAX = 40.0
-"""The longest that an archiver delays uploading heartbeats. The alerts on its lag allow a minute."""
+"""The longest time that the WAL or oplog archiver delays an upload that contains only heartbeat records.
+
+This stays below the one minute after which archive lag raises an alert.
+"""
 
 MONTH = timedelta(days=30)
 """The length of a month in cost estimates and for `REREAD_PERCENT`."""
 
 REREAD_PERCENT = 25
-"""The share of a backup's old chunks that is read again each month, by default."""
+"""The default percentage of a backup's older deduplicated chunks that are read again each month to verify them."""
 
 WAL_ENDS = "wal_ends"
 """The key in `Backup.facts` of the LSN up to which WAL is needed to restore to the backup's end time.
@@ -135,19 +144,20 @@ HAS_ALL_BLOCKS = "has_all_blocks"
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A backup as recorded in the catalogue.
+    """The metadata of one backup, as recorded in the backup catalog.
 
     Attributes:
-        backup_id: `<UTC time>-<kind>-<random>`; unique, and sorted by start time.
-        source: which server or database of that store, such as "hot".
-        parent_id: the backup that an incremental backup is based on.
-        incarnation: the history that the positions belong to; every restore starts a new one.
-        ended_at: when its last object was stored.
-        begins: the WAL or oplog position at which a restore starts to replay.
-        ends: the position from which the restored store is consistent.
-        objects: its own objects, in restore order.
-        facts: store-specific metadata for the restore (versions, slot map, file names); contains no secret.
-        chunks: for the lake and for files, what it shares with other backups. Its listing names these chunks.
+        backup_id: A unique ID of the form `<UTC time>-<kind>-<random>`, which sorts by start time.
+        source: The server or database that was backed up, such as "hot".
+        parent_id: The backup that an incremental backup is based on.
+        incarnation: Identifies the server history that `begins` and `ends` belong to. Every restore starts a new
+            history.
+        ended_at: When the backup's last object was stored.
+        begins: The WAL or oplog position at which a restore starts to replay.
+        ends: The position from which the restored database is consistent.
+        objects: The stored objects that belong only to this backup, in restore order.
+        facts: Database-specific metadata for the restore, such as versions and file names. It contains no secrets.
+        chunks: For backups of files, the totals of the deduplicated chunks, which other backups may share.
     """
 
     backup_id: str
@@ -171,9 +181,9 @@ class Backup:
 
     @property
     def is_logical(self) -> bool:
-        """Whether this backup is a PostgreSQL dump.
+        """Whether this backup is a logical PostgreSQL dump.
 
-        A dump has no incarnation or log positions, and `began_at` is the time of its snapshot.
+        A dump has no WAL positions or `incarnation`, and `began_at` is the time of its snapshot.
         """
         return self.backup_id.endswith(LOGICAL_SUFFIX)
 
@@ -194,7 +204,9 @@ class Backup:
 
     @property
     def may_lack_blocks(self) -> bool:
-        """Whether it is an incremental backup that was not checked against the server's WAL summaries."""
+        """Whether this incremental backup might lack changed blocks, because it was not checked against the WAL
+        summaries.
+        """
         return self.kind is BackupKind.INCREMENTAL and not self.facts.get(HAS_ALL_BLOCKS)
 
     @property
@@ -219,15 +231,16 @@ class Backup:
 
 @dataclass(frozen=True, slots=True)
 class CatalogueEntry:
-    """A backup with its verification state.
+    """A backup together with the results of verifying it.
 
     Attributes:
-        proven_at: when it last passed a test restore.
-        problem: why it does not count as recoverable; empty if it does.
-        is_key_missing: its record was encrypted with a key that is not configured, so `backup` is a placeholder.
-        not_compared: what its test restore does not compare with the source.
-        has_failed_test_restore: its last test restore failed. Unless `state` is FAILED, the backup may be intact.
-        suspected_from: for a backup without a test restore, the ID of a failed backup whose fault it may share.
+        proven_at: When the backup last passed a test restore.
+        problem: Why the backup does not count as recoverable. Empty if it does.
+        is_key_missing: Whether the key that decrypts the backup's record is missing, so that `backup` is a placeholder.
+        not_compared: The data that the test restore does not compare with the original server.
+        has_failed_test_restore: Whether the last test restore failed. Unless `state` is FAILED, the backup may be
+            intact.
+        suspected_from: For an untested backup, the ID of a failed backup that may have the same defect.
     """
 
     backup: Backup
@@ -262,12 +275,13 @@ class CatalogueEntry:
 
 @dataclass(frozen=True, slots=True)
 class SourceSizes:
-    """The sizes of one source's backups in the vault, for cost estimates.
+    """The sizes of one server's or bucket's backups, which are used to estimate storage costs.
 
     Attributes:
-        stored_bytes: for each kind, the size of the newest backup; for incremental backups, their mean.
-        monthly_new_bytes: the rate at which backups of the lake or of files store new chunks.
-        chunk_count, version_count: the chunks of the newest backup, and the lake objects that it lists.
+        stored_bytes: The size of the newest backup of each kind. For incremental backups, this is their mean size.
+        monthly_new_bytes: How many bytes of new deduplicated chunks the backups of files add per month.
+        chunk_count: The number of chunks in the newest backup.
+        version_count: The number of S3 objects of the cold tier that the newest backup lists.
     """
 
     store: StoreName
@@ -314,12 +328,12 @@ class ZonedCron:
 
 @dataclass(frozen=True, slots=True)
 class BackupSchedule:
-    """The schedule for one kind of backup of a store.
+    """The schedule for one kind of backup (such as full or incremental) of one database.
 
     Attributes:
-        times: daily times in UTC, ascending.
-        on_change: also take a backup whenever something has changed.
-        crons: the times that are not the same every day in UTC.
+        times: The daily start times in UTC, ascending.
+        on_change: Whether a backup is also taken whenever something has changed.
+        crons: Cron schedules for the start times that are not the same every day in UTC.
     """
 
     kind: BackupKind
@@ -330,7 +344,7 @@ class BackupSchedule:
 
 @dataclass(frozen=True, slots=True)
 class RestoreSchedule:
-    """The schedule for test restores of a store's newest backups, and the longest interval between two tests."""
+    """The schedule for test restores of a database's newest backups, and the longest interval between two tests."""
 
     crons: tuple[ZonedCron, ...]
     interval: timedelta
@@ -341,9 +355,9 @@ class PgBackRestRules:
     """The policy settings for backups with `method: pgbackrest`.
 
     Attributes:
-        stanzas: the stanza of each source.
-        repo: the number of the repository in pgBackRest's configuration.
-        follows: the owner runs the backups, at the times of the schedules.
+        stanzas: The pgBackRest stanza of each PostgreSQL server.
+        repo: The number of the repository in pgBackRest's configuration.
+        follows: Whether the user runs the backups at the scheduled times, so that Tiering only records and tests them.
     """
 
     stanzas: Mapping[str, str]
@@ -353,13 +367,13 @@ class PgBackRestRules:
 
 @dataclass(frozen=True, slots=True)
 class StoreStrategy:
-    """The backup schedules and retention of one store.
+    """The backup schedules and retention periods for one system, such as PostgreSQL or MongoDB.
 
     Attributes:
-        schedules: one per kind, in the order of the policy file.
-        log_window: the PITR window; None without continuous archiving.
-        test_restore: None if every backup gets one at once.
-        long_term: how long the backup of each week, month or year is kept.
+        schedules: One schedule per kind of backup, in the order of the policy file.
+        log_window: How far back point-in-time recovery is possible. None without continuous archiving.
+        test_restore: When test restores run. None if every backup is tested immediately.
+        long_term: How long weekly, monthly and yearly backups are kept.
     """
 
     store: StoreName
@@ -385,16 +399,16 @@ class BackupStrategy:
 
     @property
     def archived(self) -> tuple[StoreName, ...]:
-        """The stores whose WAL or oplog is archived continuously."""
+        """The databases whose WAL or oplog is archived continuously."""
         return tuple(strategy.store for strategy in self.stores if strategy.log_window is not None)
 
     @property
     def streamed(self) -> tuple[StoreName, ...]:
-        """The stores whose WAL or oplog is archived by Tiering itself rather than by pgBackRest."""
+        """The databases whose WAL or oplog is archived by Tiering itself rather than by pgBackRest."""
         return tuple(strategy.store for strategy in self.stores if strategy.log_window and not strategy.pgbackrest)
 
     def of(self, store: StoreName) -> StoreStrategy | None:
-        """Return a store's strategy, or None if it has none."""
+        """Return the backup settings for one system, such as PostgreSQL, or None if the policy file has none."""
         return next((strategy for strategy in self.stores if strategy.store is store), None)
 
 
@@ -417,10 +431,10 @@ def lsn_text(position: int) -> str:
 
 
 def encode_position(position: str) -> str:
-    """Encode a position for an object name, so that names sort in the order of positions.
+    """Encode a WAL, oplog or Redis position as fixed-width text, so that object names sort in log order.
 
     Raises:
-        ValueError: it is not an LSN, a `seconds,increment` timestamp or an offset.
+        ValueError: The position is not an LSN, a `seconds,increment` timestamp or an offset.
     """
     if match := _LSN.fullmatch(position):
         return f"{int(match[1], 16):08X}{int(match[2], 16):08X}"
@@ -432,7 +446,7 @@ def encode_position(position: str) -> str:
 
 
 def decode_position(encoded: str) -> str:
-    """Reverse `encode_position`; raise ValueError for anything else."""
+    """Decode a log position that `encode_position` encoded for an object name. Raise ValueError for other text."""
     if len(encoded) == 16 and "." not in encoded:
         return lsn_text(int(encoded, 16))
     if len(encoded) == 21 and encoded[10] == ".":

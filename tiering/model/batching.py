@@ -17,7 +17,10 @@ def batched(items: Iterable[T], count: int) -> Iterator[list[T]]:
 
 
 def batched_within(values: Iterable[bytes], bytes_max: int, count_max: int | None = None) -> Iterator[list[bytes]]:
-    """Yield lists of at most `bytes_max` bytes and `count_max` values. A larger value gets a list of its own."""
+    """Group byte strings into lists of at most `bytes_max` bytes and `count_max` values.
+
+    A value that is larger than `bytes_max` gets a list of its own.
+    """
     batch: list[bytes] = []
     size_bytes = 0
     for value in values:
@@ -32,7 +35,9 @@ def batched_within(values: Iterable[bytes], bytes_max: int, count_max: int | Non
 
 
 def batched_until(items: Iterable[T], bytes_enough: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
-    """Yield each list as soon as its items reach `bytes_enough`, without reading another item first."""
+    """Group items into lists, and yield each list as soon as its total size reaches `bytes_enough`, without reading
+    ahead.
+    """
     batch: list[T] = []
     size_bytes = 0
     for item in items:

@@ -28,10 +28,10 @@ PROVIDER_OPTIONS = {
     "r2.cloudflarestorage.com": {"checksum": "md5"},
     "storage.googleapis.com": {"create_only": NO_CREATE_ONLY, "checksum": "md5"},
 }
-"""Default endpoint options for each provider's domain. Probing the object store confirms them."""
+"""The default S3 endpoint options for each cloud provider, by domain. Testing the endpoint confirms them."""
 
 URL_SCHEME_PATTERN = "^[a-z][a-z0-9+-]*://"
-"""Matches any object's URL, in Python and PostgreSQL. It allows no dot, so `schema.table` never matches."""
+"""A regex for Python and PostgreSQL that matches a URL scheme such as `s3://`. It never matches `schema.table`."""
 _URL_SCHEME = re.compile(URL_SCHEME_PATTERN)
 
 # Engines read `=` in a path as a Hive partition, and `*`, `?` and `[` as patterns.
@@ -40,15 +40,15 @@ _SEGMENT = re.compile(r"[A-Za-z0-9._-]+")
 
 @dataclass(frozen=True, slots=True)
 class S3Endpoint:
-    """How to reach an object store. botocore, DuckDB and PyIceberg are all configured from this.
+    """The connection settings for an S3-compatible service, from which botocore, DuckDB and PyIceberg are configured.
 
     Attributes:
-        url: without options and a final slash; it identifies the store.
-        addressing: whether the bucket is in the `path`, or in the host name (`virtual`).
-        create_only: the header that makes a write fail if its key exists, or `none`.
-        checksum: what the store verifies an upload with.
-        ca_file: the certificates of a private CA.
-        sse, kms_key: the server-side encryption that uploads request; empty for the bucket's default.
+        url: The URL that identifies the service, without options or a final slash.
+        addressing: `path` if the bucket name goes in the URL path, or `virtual` if it goes in the host name.
+        create_only: The HTTP header that makes an upload fail if the key already exists, or `none`.
+        checksum: The algorithm with which the service verifies uploads.
+        ca_file: The file with the certificates of a private CA.
+        sse, kms_key: The server-side encryption that uploads request. Empty for the bucket's default.
     """
 
     url: str
@@ -61,16 +61,19 @@ class S3Endpoint:
 
     @property
     def has_own_header(self) -> bool:
-        """Whether create-only writes use the header of OSS or COS, which a versioned bucket ignores."""
+        """Whether overwrites are prevented with the special header of Alibaba OSS or Tencent COS.
+
+        Versioned buckets ignore that header.
+        """
         return self.create_only in (_OSS_HEADER, _COS_HEADER)
 
 
 @lru_cache(maxsize=64)
 def parse_endpoint(text: str) -> S3Endpoint:
-    """Parse `https://host:port/path?option=value&…`.
+    """Parse an S3 endpoint URL of the form `https://host:port/path?option=value&…`.
 
     Raises:
-        ValueError: an option is unknown, repeated or impossible. The message repeats nothing of the URL.
+        ValueError: An option is unknown, repeated or invalid. The message does not quote any part of the URL.
     """
     url, _, query = text.partition("?")
     address = urlsplit(url.rstrip("/"))
@@ -101,7 +104,7 @@ def check_endpoint(text: str) -> str:
 
 
 def normalize_location(text: str) -> str:
-    """Return `bucket` or `bucket/prefix` without a final slash; ValueError if it is neither."""
+    """Validate a `bucket` or `bucket/prefix` string, and remove its final slash. Raise ValueError if it is invalid."""
     location = text.removesuffix("/")
     if text and not all(_SEGMENT.fullmatch(segment) and segment.strip(".") for segment in location.split("/")):
         raise ValueError("write bucket or bucket/prefix, with only letters, digits, dots, hyphens and underscores")
@@ -115,7 +118,7 @@ def split_location(location: str) -> tuple[str, str]:
 
 
 def is_object_url(location: str) -> bool:
-    """Return whether a location in the ledger is in an object store of any kind, and not a table or a collection."""
+    """Return whether a location is an object URL such as `s3://bucket/key`, rather than a table or collection name."""
     return _URL_SCHEME.match(location) is not None
 
 
@@ -125,5 +128,5 @@ def strip_scheme(url: str) -> str:
 
 
 def is_nested(left: str, right: str) -> bool:
-    """Return whether one of two different locations is inside the other."""
+    """Return whether one `bucket/prefix` path is strictly inside the other."""
     return left.startswith(f"{right}/") or right.startswith(f"{left}/")

@@ -1,4 +1,4 @@
-"""A table's columns, as PostgreSQL declares them and as the lake stores them."""
+"""Data classes that describe a table's columns, with their types in PostgreSQL and in Parquet files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from enum import StrEnum
 
 
 class Kind(StrEnum):
-    """How the lake stores a PostgreSQL column. EXACT_TEXT, PostgreSQL's text form, round-trips any type."""
+    """The type with which a PostgreSQL column is stored in Parquet files.
+
+    EXACT_TEXT stores PostgreSQL's text representation, which preserves values of any type.
+    """
 
     BOOL = "bool"
     INT2 = "int2"
@@ -29,16 +32,17 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column as PostgreSQL declares it and as the lake stores it.
+    """A table column, with its PostgreSQL type and the type with which it is stored in Parquet files.
 
     Attributes:
-        name: as in PostgreSQL; unique in its table.
-        pg_type: `format_type()` output, e.g. "numeric(18,8)", "character varying(32)", "public.citext".
-        precision, scale: of a DECIMAL, else 0.
-        field_id: the Iceberg field id: stable for the life of the lake table, 1-based.
-        nullable: False when NOT NULL is declared.
-        initial_default: PostgreSQL's text of the value that rows older than the column have; None for NULL.
-        unknown_until: if set, rows before this time may have NULL in place of a value that cannot be known.
+        name: The column's name in PostgreSQL.
+        pg_type: The output of `format_type()`, such as "numeric(18,8)" or "public.citext".
+        precision, scale: The precision and scale of a DECIMAL column, otherwise 0.
+        field_id: The Iceberg field ID, which starts at 1 and never changes.
+        nullable: Whether the column allows NULL.
+        initial_default: The value, as PostgreSQL text, for rows that existed before the column was added. None for
+            NULL.
+        unknown_until: If set, rows before this time may contain NULL because their real value cannot be determined.
     """
 
     name: str
@@ -54,16 +58,17 @@ class Column:
 
 @dataclass(frozen=True, slots=True)
 class LakeColumn:
-    """The ledger's record of a column, for schema evolution.
+    """The record that Tiering keeps of a column, so that it can follow renames, drops and type changes.
 
     Attributes:
-        field_id: survives renames and is never reused, not even after the column is dropped.
-        name: the current name. A dropped column keeps its last one, unless a new column takes it.
-        pg_type: its type in the warm tier and the lake.
-        attnum: its number in the hot table, which identifies it across a rename.
-        is_live: False once it is dropped from the hot table; warm and cold copies still contain it.
-        initial_default, unknown_until: as in `Column`.
-        is_examined: whether those two have been determined.
+        field_id: The Iceberg field ID. It survives renames and is never reused, even after the column is dropped.
+        name: The current name. A dropped column keeps its last name, unless a new column takes that name.
+        pg_type: The column's PostgreSQL type in the warm and cold tiers.
+        attnum: The column's number in the hot table, which identifies it across a rename.
+        is_live: Whether the column still exists in the hot table. Moved rows keep dropped columns.
+        initial_default: The value for rows that existed before the column was added.
+        unknown_until: If set, rows before this time may contain NULL because their real value cannot be determined.
+        is_examined: Whether `initial_default` and `unknown_until` have been determined.
     """
 
     field_id: int
@@ -77,7 +82,7 @@ class LakeColumn:
 
 
 EXACT_COLUMN = "_exact"
-"""The extra text column in every lake table for values that the typed columns cannot represent.
+"""The name of the extra text column in every Iceberg table, for values that the typed columns cannot represent.
 
 Examples are numeric NaN and ±infinity, infinite dates and the year 294276. The typed column is then null, and this
 column holds a JSON object from column name to PostgreSQL text. It is NULL in nearly every row.
@@ -85,7 +90,7 @@ column holds a JSON object from column name to PostgreSQL text. It is NULL in ne
 
 
 TYPE_SCHEMA = r'^(("[^"]*")+|\w+)\.'
-"""Matches the schema in a type's name, in Python and in PostgreSQL."""
+"""A regex for Python and PostgreSQL that matches the schema prefix of a type name, as in `public.citext`."""
 
 
 def without_schema(pg_type: str) -> str:

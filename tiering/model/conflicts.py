@@ -1,4 +1,4 @@
-"""How readers, moves and the overview report conflicts between hot and moved documents."""
+"""Messages about MongoDB documents that have the same `_id` as a moved document, and would overwrite its data."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ CONFLICTS_COMMAND = "tiering conflicts"
 
 
 def conflict_cause(count: int) -> str:
-    """Describe conflicts without their `_id`s, which may be personal data."""
+    """Return a message that `count` documents would overwrite moved versions. It omits `_id`s, which may be personal
+    data.
+    """
     return (
         f"{plural(count, 'hot document')} would replace a moved version with the same _id and lose its data. This "
         "happens when an upsert does not find a document that was moved"
@@ -16,10 +18,12 @@ def conflict_cause(count: int) -> str:
 
 
 def conflict_hint(dataset: str) -> str:
-    """Return the hint that tells the user how to list and resolve a dataset's conflicts."""
+    """Return the hint that tells the user how to resolve conflicts between new and moved documents with the same
+    `_id`.
+    """
     return f"Both versions are kept. List and resolve them with `{CONFLICTS_COMMAND} {dataset}`."
 
 
 def conflict_warning(dataset: str, count: int) -> str:
-    """Return the warning that a read gives when hot documents conflict with their moved versions."""
+    """Return the warning for a query that finds documents in the hot tier which conflict with their moved versions."""
     return f"{dataset}: {conflict_cause(count)}. Reads see only the hot version. {conflict_hint(dataset)}"

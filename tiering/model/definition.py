@@ -19,15 +19,17 @@ class PinnedColumn:
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """The policy settings needed to interpret a dataset's moved rows, as recorded in the ledger.
+    """The policy settings that are needed to interpret a dataset's moved rows, as saved in Tiering's metadata tables.
 
     Attributes:
-        hot: the kind of store.
-        source, source_identity: the hot table or collection, and an identity that a rename keeps.
-        time_column, subject: for a child, the columns of the topmost table that it inherits. Others have no subject.
-        key: as the policy names it. Append-only tables have none, nor do documents, which `_id` identifies.
-        time_format, time_zone: of a table. Those of documents are recorded per unit, because they may be widened.
-        fields: (name, path, type) of the declared fields of documents, in the order of their field ids.
+        hot: The system that stores the hot tier, such as "postgresql".
+        source, source_identity: The name of the hot table or collection, and an identifier that survives a rename.
+        time_column: The time column. A child dataset inherits it from its topmost parent table.
+        subject: The column that identifies a person. It is only set for a child dataset, which inherits it too.
+        key: The key columns as written in the policy file. Empty for append-only tables and for MongoDB collections.
+        time_format, time_zone: How a table's times are encoded. For collections, these may be widened later, so they
+        are recorded per time range instead.
+        fields: The (name, path, type) of each declared document field, in the order of the Iceberg field IDs.
     """
 
     hot: str
@@ -43,7 +45,10 @@ class Definition:
 
     @classmethod
     def of(cls, dataset: Dataset) -> Definition:
-        """Build a dataset's definition from its policy, leaving the table and column identities empty."""
+        """Extract from a dataset's policy the settings that are needed to interpret its moved rows.
+
+        The rename-proof identifiers of the table and its columns are left empty.
+        """
         if not dataset.has_rows:
             return cls(dataset.hot)
         time_column = PinnedColumn(dataset.time_path or dataset.root.time_column)
@@ -63,7 +68,7 @@ class Definition:
 
     @classmethod
     def from_json(cls, text: str) -> Definition:
-        """Read what `to_json` wrote."""
+        """Parse a `Definition` from the JSON text that `to_json` produced."""
         fields = json.loads(text)
         fields["time_column"] = PinnedColumn(**fields["time_column"])
         fields["subject"] = PinnedColumn(**fields["subject"])
@@ -72,7 +77,7 @@ class Definition:
         return cls(**fields)
 
     def to_json(self) -> str:
-        """Serialize the definition for storage in the ledger."""
+        """Serialize this object as JSON, to be saved in Tiering's metadata tables."""
         return json.dumps(asdict(self))
 
     @property

@@ -1,6 +1,6 @@
-"""Parse and format locations of MongoDB documents, written as `side:collection[@begin/end]`.
+"""Parse and format strings that say where MongoDB documents are stored: `hot|warm:collection[@begin/end]`.
 
-The trash and the erasure records store locations in this format. Some statements in stores/ledger also parse it.
+The records of old copies and of erasures use this format. Some SQL statements in stores/ledger also parse it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ class Side(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DocumentLocation:
-    """A whole collection, or the half-open time range `span` of it. `str` returns the stored text."""
+    """A MongoDB collection in the hot or warm database, optionally limited to the half-open time range `span`.
+
+    `str()` formats the location as it is stored: `side:collection[@begin/end]`.
+    """
 
     side: Side
     collection: str
@@ -29,7 +32,10 @@ class DocumentLocation:
 
     @classmethod
     def parse(cls, text: str) -> DocumentLocation:
-        """Parse a location in one of our own collections, whose names have no `@`. Raises ValueError."""
+        """Parse `side:collection[@begin/end]`, or raise ValueError.
+
+        Use this only for collections that Tiering created, because their names never contain `@`.
+        """
         name, separator, bounds = text.partition("@")
         location = cls.parse_whole(name)
         if not separator:
@@ -39,7 +45,9 @@ class DocumentLocation:
 
     @classmethod
     def parse_whole(cls, text: str) -> DocumentLocation:
-        """Parse a location without a range. The collection may be a user's, with any name. Raises ValueError."""
+        """Parse `side:collection`, or raise ValueError. The collection name may contain any character, including
+        `@`.
+        """
         side, _, collection = text.partition(":")
         if not collection:
             raise ValueError(f"{text!r} names no collection")
@@ -53,23 +61,27 @@ class DocumentLocation:
 
     @property
     def whole(self) -> DocumentLocation:
-        """The whole collection."""
+        """The location of the same collection without a time range."""
         return replace(self, span=None)
 
     def range_of(self, unit: Unit) -> DocumentLocation:
-        """Return the location of a unit's time range within this collection."""
+        """Return the location of the documents in this collection that fall into the time range of `unit`."""
         return replace(self, span=(unit.begin, unit.end))
 
     def is_warm_range(self, dataset: str) -> bool:
-        """Return whether this is a time range in the dataset's warm collection, which is shared with other units."""
+        """Return whether this location is a time range within `warm_<dataset>`, the collection that many ranges
+        share.
+        """
         return self.side is Side.WARM and self.collection == f"warm_{dataset}" and self.span is not None
 
 
 def without_range(location: str) -> str:
-    """Strip the `@begin/end` suffix, if there is one, from a location in any store."""
+    """Remove the time range suffix `@begin/end` from a location string, if it has one."""
     return location.partition("@")[0]
 
 
 def range_pattern(side: Side, collection_pattern: str) -> str:
-    """Return a regex, valid in Python and PostgreSQL, for time range locations in the matching collections."""
+    """Return a regex for Python and PostgreSQL that matches `side:collection@…` for the given collection name
+    pattern.
+    """
     return f"^{side}:{collection_pattern}@"

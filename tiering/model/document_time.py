@@ -1,22 +1,22 @@
-"""The time of a document: how Python reads it from a value, and the MongoDB filters that select by it.
+"""Read the timestamp of a MongoDB document in Python, and build MongoDB filters that select documents by time.
 
-A BSON date is a time in every format. A dataset's `time_format` adds numbers since 1970, ISO 8601 text or ObjectIds. A
-document with any other value, or with none, is undated: it belongs to no unit and stays hot.
+A BSON date is always accepted as a timestamp. Depending on the dataset's `time_format`, numbers since 1970, ISO 8601
+strings or ObjectIds are accepted too. A document without a valid timestamp is called *undated*, and is never moved.
 
-`TimeField.filter` matches exactly the values that `TimeField.instant` puts into the range, to the microsecond. A move
-would lose or repeat a document on which the two disagree.
+The MongoDB filter (`TimeField.filter`) and the Python parser (`TimeField.instant`) must agree to the microsecond.
+Otherwise a move could lose or duplicate a document.
 
-Python supplies a zone's offsets, because the server's zone database can be another release.
-
-Reading a day of ISO text inspects three days of the index. If a new zone database changes a past offset, text near a
-unit's edge can change its unit.
+UTC offsets come from Python, because the server may have a different version of the time zone database. Reading one day
+of ISO strings scans three days of the index. If a new time zone database changes a past offset, a document near the
+boundary of a time range can end up in the neighboring range.
 
 Rejected alternatives:
 
-- Convert the field, or add a date field: it changes the application's documents, and races with its writes.
-- Detect the format of each value: seconds and milliseconds overlap, and text without a zone has no one reading.
-- `$toDate` or `$dateFromString`: they use no index, accept other text than Python does, and stop at milliseconds.
-- Test the text in the client only: counting, copying to the trash and deleting would each need a list of `_id`s.
+- Converting the field, or adding a date field, changes the application's documents and races with its writes.
+- The format cannot be detected per value, because seconds and milliseconds overlap, and strings without a zone are
+  ambiguous.
+- `$toDate` and `$dateFromString` use no index, accept different strings than Python, and stop at milliseconds.
+- If only the client tested the strings, every count, copy and delete would need a list of `_id`s.
 """
 
 from __future__ import annotations
@@ -44,21 +44,21 @@ _MINUTE = 60 * 10**6
 _DAY = 86_400 * 10**6
 FIRST = (datetime.min - _WALL_EPOCH) // _MICRO
 END = (datetime.max - _WALL_EPOCH) // _MICRO + 1
-"""The supported times in microseconds since 1970: years 1 to 9999, common to Python, PostgreSQL and units."""
+"""The exclusive upper limit of supported times (the end of the year 9999), in microseconds since 1970."""
 
 MICROS_PER = {TimeFormat.EPOCH_SECONDS: _SECOND, TimeFormat.EPOCH_MILLIS: 1000, TimeFormat.EPOCH_MICROS: 1}
 _NUMBER_MAX = 2**53 - 1
-"""The limit up to which doubles represent every integer, so that one bound is exact for both types.
+"""The largest integer up to which doubles are exact, so that one query bound works for both integers and doubles.
 
 As microseconds since 1970, this covers the years 1684 to 2255.
 """
 
 _MISTAKEN_FIRST = 10**8
 _MISTAKEN_END = 10**13
-"""The end of the range of epoch numbers that were probably written in a coarser unit than declared.
+"""The time (April 1970, in microseconds) before which an epoch number was probably written in the wrong unit.
 
-Seconds read as milliseconds, or either read as microseconds, are at least `_MISTAKEN_FIRST` and fall before this time,
-in April 1970. Such numbers count as undated, because they would expire at once.
+For example, seconds that are read as milliseconds give a date in early 1970. Numbers between `_MISTAKEN_FIRST` and this
+time are treated as invalid, because their documents would otherwise expire immediately.
 """
 
 _OFFSET_MAX = 16 * 60 * _MINUTE
@@ -83,11 +83,11 @@ _NEVER_TIMES = (
 
 @dataclass(frozen=True, slots=True)
 class TimeField:
-    """The field that holds the time of a collection's documents.
+    """The field that holds the timestamp of the documents in a MongoDB collection.
 
     Attributes:
-        name: its path, in dot notation.
-        zone: the IANA time zone of ISO text that has none; if empty, such text is undated.
+        name: The field's path, in dot notation.
+        zone: The IANA time zone for ISO strings without an offset. If empty, such strings are not valid timestamps.
     """
 
     name: str
@@ -99,13 +99,15 @@ class TimeField:
 
     @property
     def array_paths(self) -> list[str]:
-        """The paths at which an array makes a document undated: the time field and its ancestors, except `_id`."""
+        """The paths that must not contain an array for the timestamp to be valid: the field and its parents, except
+        `_id`.
+        """
         paths = accumulate(self.name.split("."), "{}.{}".format)
         return [path for path in paths if path != "_id"]
 
     @property
     def projection(self) -> dict[str, int]:
-        """The MongoDB projection of only this field."""
+        """The MongoDB projection that returns only the time field."""
         return {"_id": 1} if self.name.partition(".")[0] == "_id" else {"_id": 0, self.name: 1}
 
     def value_in(self, document: Any) -> Any:
@@ -115,12 +117,14 @@ class TimeField:
         return document
 
     def instant(self, value: object) -> datetime | None:
-        """Return the time, in UTC, of a value as pymongo decodes it; None if the document is undated."""
+        """Convert a value of the time field, as decoded by pymongo, to a UTC datetime. Return None if it is not a valid
+        time.
+        """
         micros = self.micros(value)
         return None if micros is None else _EPOCH + micros * _MICRO
 
     def micros(self, value: Any) -> int | None:
-        """Like `instant`, in microseconds since 1970."""
+        """Convert a value of the time field to microseconds since 1970. Return None if it is not a valid time."""
         if type(value) is str:  # JavaScript code is decoded as a subclass
             return self._text_micros(value) if self.format is TimeFormat.ISO else None
         micros = None
@@ -140,9 +144,11 @@ class TimeField:
         return {"$or": [dates, *format_filters]} if format_filters else dates
 
     def filters(self, begin: datetime, end: datetime) -> list[Filter]:
-        """Return the alternatives of `filter`: one for BSON dates, then one for the declared format, if any.
+        """Return MongoDB filters for the time range `[begin, end)`: one for BSON dates, and one for the declared
+        format, if any.
 
-        The server sorts dates, numbers and ObjectIds in time order, but text only to within its offsets.
+        MongoDB sorts dates, numbers and ObjectIds in time order. Strings with different UTC offsets sort only
+        approximately.
         """
         first = max((begin - _EPOCH) // _MICRO, FIRST)
         after = min((end - _EPOCH) // _MICRO, END)
@@ -182,9 +188,11 @@ class TimeField:
         return {"$or": arrays + [{self.name: test} for test in (*tests, {"$type": types})]}
 
     def lookalikes(self, begin: datetime, end: datetime) -> list[tuple[TimeFormat, Filter]]:
-        """List filters for undated values that look like times, each with the format that reads them.
+        """Return MongoDB filters that find timestamps which the configured format cannot read, each with a format that
+        could.
 
-        Each is one index lookup, except that for text without a zone, which is therefore limited to `[begin, end)`.
+        Each filter needs one index lookup. The filter for strings without a time zone needs a scan, so it is limited to
+        `[begin, end)`.
         """
         filters = [
             (
@@ -293,7 +301,7 @@ class TimeField:
         return offset
 
     def _find_offset_change(self, early: int, late: int) -> int:
-        """Find the local second between two others at which the zone's offset changes."""
+        """Find the second between the local times `early` and `late` at which the time zone's UTC offset changes."""
         old_offset = self._utc_offset(early * _SECOND)
         return early + bisect_left(
             range(early, late), True, key=lambda at: self._utc_offset(at * _SECOND) != old_offset
@@ -301,7 +309,7 @@ class TimeField:
 
 
 def time_field(dataset: Dataset) -> TimeField:
-    """Return the time field of a dataset of documents."""
+    """Return the path, format and time zone of the field that holds the timestamps of a MongoDB dataset."""
     return TimeField(dataset.time_path or dataset.time_column, dataset.time_format, dataset.time_zone)
 
 
@@ -314,12 +322,16 @@ def time_filter(dataset: Dataset, begin: datetime, end: datetime) -> Filter:
 
 
 def instant_of(dataset: Dataset, value: object) -> datetime | None:
-    """Return the time, in UTC, that a value of a dataset's time field stands for; None if the document is undated."""
+    """Convert a value of a MongoDB dataset's time field to a UTC datetime. Return None if it is not a valid time."""
     return time_field(dataset).instant(value)
 
 
 def _number_micros(value: Any, scale: int) -> int | None:
-    """Convert a number to the nearest microsecond. A Decimal128 counts as the largest double that is not above it."""
+    """Convert an epoch number to microseconds since 1970, rounded to the nearest. Return None if it is not a valid
+    time.
+
+    `scale` is the number of microseconds per step. A Decimal128 is first rounded down to a double.
+    """
     if type(value).__name__ == "Decimal128":
         exact = value.to_decimal()
         if not exact.is_finite():

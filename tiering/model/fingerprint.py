@@ -1,4 +1,4 @@
-"""Checksums by which two copies of a unit are compared."""
+"""Checksums for verifying that two copies of some rows, such as a table and a Parquet file, have the same content."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ class ColumnPrint:
 
 
 FINGERPRINT_VERSION = 2
-"""The algorithm version for new fingerprints. A stored fingerprint is verified with its own version."""
+"""The version of the algorithm for new checksums. A stored checksum is verified with the version that created it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """A checksum of a unit's content, independent of the store and of row order.
+    """A checksum of a set of rows: the row count and one hash sum per column.
 
-    Only fingerprints of the same version can be compared, added or subtracted.
+    The checksum does not depend on the order of the rows or on where they are stored. Only checksums of the same
+    version can be compared, added or subtracted.
     """
 
     row_count: int
@@ -33,11 +34,14 @@ class Fingerprint:
     version: int = FINGERPRINT_VERSION
 
     def __add__(self, other: Fingerprint) -> Fingerprint:
-        """Return the fingerprint of the rows of both; ValueError if their versions or columns differ."""
+        """Return the checksum of both sets of rows together. Raise ValueError if the versions or columns differ."""
         return self._combine(other, 1)
 
     def __sub__(self, other: Fingerprint) -> Fingerprint:
-        """Subtract the rows of `other` from this fingerprint; ValueError if the versions or columns differ."""
+        """Return the checksum that remains when the rows of `other` are removed.
+
+        Raise ValueError if the versions or columns differ.
+        """
         return self._combine(other, -1)
 
     def _combine(self, other: Fingerprint, sign: int) -> Fingerprint:
@@ -52,7 +56,7 @@ class Fingerprint:
         return Fingerprint(self.row_count + sign * other.row_count, tuple(columns), self.version)
 
     def differences(self, other: Fingerprint) -> list[str]:
-        """Describe each difference, such as `rows 10 != 9` or `column close: hash …`; empty if equal."""
+        """List how two checksums differ, such as `rows 10 != 9`. The list is empty if they are equal."""
         if self.version != other.version:
             return [f"fingerprint version {self.version} != {other.version}"]
         differences = []

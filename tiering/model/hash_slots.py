@@ -9,7 +9,7 @@ from binascii import crc_hqx
 
 SLOTS = 16384
 Slots = tuple[tuple[int, int], ...]
-"""Inclusive slot ranges."""
+"""Ranges of Redis Cluster hash slots, as inclusive (first, last) pairs."""
 
 
 def slot_of(key: str) -> int:

@@ -1,4 +1,4 @@
-"""Hints that errors of several packages share."""
+"""Advice texts for error messages that are used in more than one package."""
 
 LIFT_HOLD_HINT = (
     "To find the name of the hold, run `tiering hold list`. When the hold is no longer needed, lift it with "

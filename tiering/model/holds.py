@@ -10,9 +10,9 @@ from tiering.model import Unit
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """An active legal hold on the range `[begin, end)` of a dataset, or on all of it if `begin` is None.
+    """An active legal hold on the time range `[begin, end)` of a dataset, or on the whole dataset if `begin` is None.
 
-    Earlier releases stored no `end`. It is None until it has been derived from the unit that the hold named.
+    Older releases did not store `end`. For their holds, `end` is None until Tiering has looked up the held time range.
     """
 
     dataset: str
@@ -27,7 +27,7 @@ class Hold:
         return Unit(self.dataset, self.begin, self.begin).name if self.begin else self.dataset
 
     def overlaps(self, begin: datetime, end: datetime) -> bool:
-        """Return whether it covers any time in `[begin, end)`."""
+        """Return whether this legal hold covers any part of the time range `[begin, end)`."""
         if self.begin is None:
             return True
         return self.begin < end and (self.end is None or begin < self.end)

@@ -1,4 +1,7 @@
-"""The incidents that a drill simulates. Separate from recovery.py, which imports pydantic and so loads slowly."""
+"""The kinds of incident that a disaster recovery test can simulate.
+
+They are not in recovery.py, because that module imports pydantic and therefore loads slowly.
+"""
 
 from __future__ import annotations
 

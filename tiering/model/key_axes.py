@@ -1,8 +1,8 @@
-"""Support for time columns that are keys with a leading timestamp: UUIDv7, ULID and snowflake IDs.
+"""Support for tables whose rows get their time from an ID that starts with a timestamp: UUIDv7, ULID or snowflake ID.
 
-A time range is a range of keys, so the key's own index finds a unit's rows. Other keys, such as a UUIDv4, can sort into
-that range. They are *undated*: they belong to no unit and stay hot. Code that moves rows therefore also tests
-`well_formed_sql`. Reads do not, or they would hide those rows.
+A time range corresponds to a range of IDs, so the ID's index can find the rows. Other values, such as a UUIDv4, can
+happen to sort into that range. Such rows have no valid time and stay in the hot tier, so code that moves rows also
+checks `well_formed_sql`. Queries do not check it, because that would hide those rows.
 """
 
 from __future__ import annotations
@@ -33,11 +33,14 @@ Only one random UUID in 80 sorts into these years. A search for the oldest or ne
 _BASE32 = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _ULID_LENGTH = 26
 _ULID_SHIFTS = range(45, -1, -5)
-"""The position of each of a ULID's first ten characters among the bits of its time."""
+"""The bit offset, within the timestamp, of each of the first ten characters of a ULID."""
 
 
 class KeyAxis(TimeAxis):
-    """Converts between times and keys that begin with *ticks*, the milliseconds since `epoch_millis`."""
+    """Base class for converting between times and IDs that start with a timestamp, such as UUIDv7.
+
+    The timestamp is measured in *ticks*, which are milliseconds since `epoch_millis`.
+    """
 
     partitions_can_be_units = False
     has_marker_bounds = False
@@ -53,24 +56,29 @@ class KeyAxis(TimeAxis):
 
     @property
     def _tick_range(self) -> range:
-        """The ticks that a key can hold."""
+        """The range of timestamps that this type of ID can represent, in milliseconds since its epoch."""
         return range(2**48)
 
     @abstractmethod
     def _ticks(self, value: Any) -> int:
-        """Return the tick at which a value sorts, even if it is undated. Raises ValueError or TypeError."""
+        """Return the timestamp bits of an ID in milliseconds since its epoch, even if they are not a plausible time.
+
+        Raise ValueError or TypeError if the value cannot be parsed.
+        """
 
     @abstractmethod
     def _ticks_sql(self, value: str) -> str:
-        """Return SQL that extracts the ticks from a key with a valid timestamp."""
+        """Return SQL that extracts the timestamp from a valid ID, in milliseconds since the ID's epoch."""
 
     @abstractmethod
     def _lowest_key(self, ticks: int) -> int | str:
-        """Return the value that separates the keys of a tick from the earlier ones."""
+        """Return the boundary value between the IDs of the millisecond `ticks` and all earlier IDs."""
 
     @abstractmethod
     def _lowest_key_sql(self, ticks: str) -> str:
-        """Return SQL that computes `_lowest_key` from a bigint expression."""
+        """Return SQL for the boundary value between the IDs of the millisecond `ticks` (a bigint) and all earlier
+        IDs.
+        """
 
     def _is_well_formed(self, value: Any) -> bool:
         """Return whether a key has the expected format. This is the Python equivalent of `well_formed_sql`."""
@@ -174,7 +182,7 @@ class KeyAxis(TimeAxis):
 
 
 class Uuid7Axis(KeyAxis):
-    """The time axis for UUIDs of version 7 (RFC 9562), whose first 48 bits are the time."""
+    """Converts between times and UUIDs of version 7 (RFC 9562), whose first 48 bits are a timestamp."""
 
     kind = Kind.UUID
     type_names = "uuid"
@@ -212,9 +220,9 @@ class Uuid7Axis(KeyAxis):
 
 @dataclass(frozen=True)
 class UlidAxis(KeyAxis):
-    """The time axis for ULIDs stored as text.
+    """Converts between times and ULIDs that are stored as text.
 
-    ULIDs in the other letter case count as undated, because they sort differently in the lake.
+    All ULIDs must use the configured letter case. Others have no valid time, because they sort differently in Parquet.
     """
 
     is_lowercase: bool = False
@@ -281,7 +289,7 @@ class UlidAxis(KeyAxis):
 
 @dataclass(frozen=True)
 class SnowflakeAxis(KeyAxis):
-    """The time axis for snowflake IDs: bigints made of a timestamp followed by `shift` other bits.
+    """Converts between times and snowflake IDs, which are bigints made of a timestamp followed by `shift` other bits.
 
     The timestamp counts steps of `step_millis`, which is a power of ten.
     """
@@ -339,7 +347,10 @@ class SnowflakeAxis(KeyAxis):
 
 
 def _is_open(end: datetime) -> bool:
-    """Return whether a range has no upper bound. A tenth of all random UUIDs sort after the year 9999."""
+    """Return whether `end` is so late that the range should be treated as having no upper bound.
+
+    This matters because a tenth of all random UUIDs sort after the year 9999.
+    """
     return end > DATED_RANGE[1]
 
 

@@ -1,4 +1,4 @@
-"""Select an implementation by a dataset's kind."""
+"""Choose an implementation depending on whether a dataset is a table, a MongoDB collection or a set of files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Value types for detecting that a store was restored to a different time than the ledger.
+"""Data classes for detecting that one database or bucket was restored to a different time than the others.
 
-A high-water mark is a counter written to every store. A divergence is a disagreement between these counters.
-`lifecycle/plan/marks.py` compares them.
+Tiering writes the same increasing counter (a *high-water mark*) to its metadata database and to every other database
+and bucket. If the counters disagree (a *divergence*), one of them was restored. `lifecycle/plan/marks.py` compares
+them.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from enum import StrEnum
 from typing import Any
 
 SEQUENCES = ("move", "erasure", "trash", "hold")
-"""The ledger's tables whose ids appear in names outside the ledger, such as `trash_news_17`."""
+"""The metadata tables whose IDs are used in the names of other objects, such as the collection `trash_news_17`."""
 
 Horizons = Mapping[str, datetime]
-"""For each dataset, the end of its newest moved unit. No row after that time has ever been moved."""
+"""For each dataset, the end of the newest time range that has been moved. No later row has ever been moved."""
 
 
 class DivergenceKind(StrEnum):
-    """How a store differs from the ledger."""
+    """Whether a database or bucket is ahead of or behind Tiering's metadata, or was explicitly declared as restored."""
 
     AHEAD = "ahead"
     BEHIND = "behind"
@@ -29,13 +30,13 @@ class DivergenceKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Mark:
-    """A high-water mark: a numbered point in the ledger's history, used to detect restores.
+    """A counter value that Tiering writes to every database and bucket, so that it can detect if one is restored.
 
-    A restored ledger reuses numbers, but never the random token.
+    After the metadata database is restored, the same `number` can occur again, but the random `token` will differ.
 
     Attributes:
-        ids: the last id that each of `SEQUENCES` had issued.
-        rows: dataset → how many of its rows were warm or cold.
+        ids: The last ID that each of the metadata tables in `SEQUENCES` had issued.
+        rows: The number of rows that each dataset had in the warm and cold tiers.
     """
 
     number: int
@@ -45,14 +46,14 @@ class Mark:
     rows: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the mark as the stores hold it."""
+        """Convert this restore detection marker to the JSON object that is written to each database and bucket."""
         horizons = horizons_to_json(self.horizons)
         counts = {"ids": dict(self.ids), "rows": dict(self.rows)}
         return {"number": self.number, "token": self.token, "horizons": horizons, **counts}
 
     @classmethod
     def from_json(cls, document: Any) -> Mark | None:
-        """Parse a stored mark. Return None if there is none or it is malformed."""
+        """Parse a restore detection marker from JSON. Return None if the marker is missing or malformed."""
         try:
             ids = {name: int(document["ids"][name]) for name in SEQUENCES if name in document["ids"]}
             rows = {dataset: int(count) for dataset, count in document["rows"].items()}
@@ -65,11 +66,11 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """A finding that a store is at a different point in time than the ledger.
+    """A finding that a database or bucket is at a different point in time than Tiering's metadata, as after a restore.
 
     Attributes:
-        horizons: those of the store's own history; None if it has no mark.
-        token: identifies a declaration; empty for the other kinds.
+        horizons: How far each dataset had been moved, according to that database or bucket. None if it has no marker.
+        token: The ID of the declaration, if a restore was explicitly declared. Otherwise empty.
     """
 
     store: str
@@ -81,14 +82,14 @@ class Divergence:
 
 @dataclass(frozen=True, slots=True)
 class MarkState:
-    """The ledger's record of the marks that the other stores received, and of their divergences.
+    """The saved state of restore detection: which numbered marker each database and bucket has, and any mismatches.
 
     Attributes:
-        settled: the number of the last reconciliation's mark, or 0.
-        confirmed: store → the highest number that it has received.
-        accepted: the tokens of the declarations that a reconciliation has answered.
-        recorded: the divergences seen since the last reconciliation.
-        is_standby: the ledger is a replica, which lags by another amount than the other stores' replicas.
+        settled: The number of the marker that the last `tiering reconcile` wrote, or 0.
+        confirmed: The highest marker number that each database or bucket has received.
+        accepted: The IDs of the declared restores that have already been reconciled.
+        recorded: The mismatches that were found since the last reconciliation.
+        is_standby: Whether the metadata was read from a replica, whose lag differs from that of the other replicas.
     """
 
     settled: int = 0
@@ -99,7 +100,7 @@ class MarkState:
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> MarkState:
-        """Parse the state as the ledger returns it."""
+        """Build a `MarkState` from the JSON object that the metadata database returns."""
         return cls(**{**document, "recorded": tuple(map(_parse_divergence, document["recorded"]))})
 
 
@@ -109,10 +110,10 @@ def _parse_divergence(row: Mapping[str, Any]) -> Divergence:
 
 
 def horizons_to_json(horizons: Horizons) -> dict[str, str]:
-    """Convert horizons to JSON."""
+    """Convert a mapping from dataset names to datetimes into a JSON object with ISO 8601 strings."""
     return {dataset: end.isoformat() for dataset, end in horizons.items()}
 
 
 def horizons_from_json(document: Mapping[str, str]) -> Horizons:
-    """Parse the result of `horizons_to_json`."""
+    """Convert a JSON object of ISO 8601 strings back into a mapping from dataset names to datetimes."""
     return {dataset: datetime.fromisoformat(end) for dataset, end in document.items()}

@@ -1,4 +1,6 @@
-"""Ledger records for detecting application migrations that changed values, and for converting moved rows."""
+"""Data classes for detecting that an application's migration changed a table, and for converting moved rows to
+match.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +12,10 @@ from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 
 TRUNCATED = "was truncated"
 REPLACED = "was replaced by another table"
-"""The values of `ValueChange.cause` for a change of the kind `ROWS`."""
+"""The value of `ValueChange.cause` when the application has replaced its table with another table."""
 
 LOST = "lost its values in the warm rows when its type was dropped"
-"""The cause of a change of VALUES in a table that was dropped together with its types."""
+"""The value of `ValueChange.cause` when moved rows lost a column's values because the column's type was dropped."""
 
 
 class ChangeKind(StrEnum):
@@ -24,20 +26,21 @@ class ChangeKind(StrEnum):
     TYPE = "type"
     """A column's type was changed, and the type in the moved rows cannot be widened to match."""
     TEXT = "text"
-    """An enum or composite type was altered, so the text in lake files is no longer valid."""
+    """An enum or composite type was altered, so the text that is stored in Parquet files is no longer valid."""
     ROWS = "rows"
     """The table was truncated or replaced."""
 
 
 @dataclass(frozen=True, slots=True)
 class ValueChange:
-    """A change that a migration made to the hot table and that has not been applied to the moved rows yet.
+    """A change that a migration made to the application's table, and that has not been applied to the moved rows yet.
 
     Attributes:
-        field_id: of the column; 0 for ROWS.
-        cause: completes a sentence that begins with the column's name.
-        is_certain: the conversion is known, or fails where it is wrong, so the owner need not state it.
-        renamed_labels, added_attributes: the conversion of a certain TEXT change.
+        field_id: The Iceberg field ID of the changed column, or 0 if the whole table was truncated or replaced.
+        cause: What happened, as a phrase that follows the column's name in a message.
+        is_certain: Whether Tiering can convert the moved rows without asking the user how, because the conversion is
+            known or would fail on any wrong value.
+        renamed_labels, added_attributes: The renamed enum labels, and the number of new attributes of a composite type.
     """
 
     kind: ChangeKind
@@ -49,7 +52,9 @@ class ValueChange:
 
     @property
     def is_relabelling(self) -> bool:
-        """Whether the values are the same as before, and only their text differs."""
+        """Whether only the text form of the values changed, because enum labels were renamed or attributes were
+        added.
+        """
         return self.is_certain and bool(self.renamed_labels or self.added_attributes)
 
 
@@ -70,7 +75,7 @@ class ColumnFacts:
 
 @dataclass(frozen=True, slots=True)
 class TypeFacts:
-    """An enum's labels by OID, or a composite type's attribute numbers."""
+    """The definition of a PostgreSQL enum type (its labels by OID) or composite type (its attribute numbers)."""
 
     labels: dict[str, str]
     attributes: list[int]
@@ -79,12 +84,12 @@ class TypeFacts:
 
 @dataclass(frozen=True, slots=True)
 class TableFacts:
-    """What PostgreSQL's catalog says about a hot table, with its columns and types keyed by field id.
-
-    Rewriting the table changes `file_number`.
+    """What PostgreSQL's catalog says about an application's table. Columns and types are keyed by Iceberg field ID.
 
     Attributes:
-        sealed_identity: that of our sealed parent. It changes too if the whole database is restored or upgraded.
+        file_number: Identifies the table's data file, and changes when the table is rewritten.
+        sealed_identity: The identity of Tiering's own `_sealed` table. If this changes too, the whole database was
+            restored or upgraded.
     """
 
     signature: str = ""
@@ -97,9 +102,9 @@ class TableFacts:
 
 @dataclass(frozen=True, slots=True)
 class SampledRow:
-    """A hot row sampled to detect migrations, with its location and a 16-bit hash of each value.
+    """A sample row from the application's table, saved to detect later whether a migration has changed its values.
 
-    `hashes` is keyed by field id. NULL has no hash.
+    `hashes` maps each column's Iceberg field ID to a 16-bit hash of the value, or to None for NULL.
     """
 
     time: str
@@ -111,13 +116,14 @@ class SampledRow:
 
 @dataclass(frozen=True, slots=True)
 class Conversion:
-    """One run of `tiering convert`, which may take several attempts.
+    """The saved state of one `tiering convert`, which applies a migration to moved rows and may take several attempts.
 
     Attributes:
-        number: a move id. Copies that earlier moves have trashed are not converted.
-        expressions: field id → the owner's SQL.
-        retyped: the field id of a column's new type → that of its old one.
-        times: the settings under which it began. They apply to all its units, even if the database's change meanwhile.
+        number: An ID from the same sequence as move IDs. Old copies that earlier moves kept for undo are not converted.
+        expressions: The user's SQL expression for each column, by Iceberg field ID.
+        retyped: For each column whose type changed, maps the new field ID to the old field ID.
+        times: The time zone and date style at the start. They apply until the end, even if the database's settings
+            change.
     """
 
     number: int = 0
@@ -130,13 +136,13 @@ class Conversion:
 
 @dataclass(frozen=True, slots=True)
 class OpenUpdate:
-    """A run of `tiering update`, or of its undo, that has not finished.
+    """The saved state of a `tiering update`, or of its undo, that has not finished.
 
     Attributes:
-        digest: identifies its statement; empty for an undo.
-        field_ids: the columns that it changes, which meanwhile show no migration.
-        columns: the table's column names and types when it began, which its trash has too.
-        times: the settings under which it began, as for a conversion.
+        digest: A hash that identifies the update statement. Empty for an undo.
+        field_ids: The columns being updated. Changes to them are not reported as a migration in the meantime.
+        columns: The table's column names and types at the start. The rows saved for undo have the same columns.
+        times: The time zone and date style at the start, which apply until the end.
     """
 
     number: int
@@ -148,16 +154,18 @@ class OpenUpdate:
 
 @dataclass(frozen=True, slots=True)
 class MigrationState:
-    """The last observed state of a hot table, with its unresolved changes and unfinished conversion or update.
+    """What Tiering remembers about an application's table in order to detect migrations and apply them to moved rows.
+
+    Columns are identified by their Iceberg field IDs.
 
     Attributes:
-        horizon: the end of the newest unit that has moved or is about to. The sample has only later rows.
-        discarded: the field ids whose moved values `untier` may leave behind.
-        copied_from: field id → that of the column from which a conversion has filled it.
-        ignored: the field ids that the application updates in bulk as a matter of course.
-        conversion: the latest one.
-        lost: the field ids that get a change with the cause LOST once the dropped table exists again.
-        discard_number: that of the last conversion that discarded the moved rows.
+        horizon: The end of the newest time range that has moved or is about to. Only later rows are sampled.
+        discarded: The columns whose moved values `tiering untier` does not need to bring back.
+        copied_from: For each column that `tiering convert` filled from another column, that other column.
+        ignored: The columns that the application routinely updates in bulk.
+        conversion: The latest run of `tiering convert`.
+        lost: The columns to report as having lost their values, once the dropped table exists again.
+        discard_number: The number of the last conversion that discarded the moved rows.
     """
 
     facts: TableFacts = field(default_factory=TableFacts)

@@ -1,7 +1,8 @@
-"""The words with which an error message describes an operation.
+"""Translate internal operation names into readable phrases for error messages.
 
-An error reads "Cannot OPERATION SUBJECT: CAUSE". Scripts see the operation in JSON, so its released name has to stay,
-even where it does not fit that sentence. Give a new operation a name that fits, instead of an entry here.
+An error reads "Cannot OPERATION SUBJECT: CAUSE". Existing operation names cannot be changed, because scripts read them
+from JSON output, so this module maps the awkward ones to better phrases. Give a new operation a name that fits the
+sentence, instead of adding an entry here.
 """
 
 # The subject follows the phrase, or replaces its `{}`.

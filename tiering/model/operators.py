@@ -11,7 +11,7 @@ _IN_AWS = r"arn:aws[a-z-]*:{}:(?P<place>[a-z0-9-]+):[0-9]{{12}}:{}:(?P<name>[a-z
 
 
 class OperatorKind(Enum):
-    """A supported operator, with the pattern of its names and their syntax as shown in messages."""
+    """A supported Kubernetes operator or AWS database service, with the regex and the syntax of its resource names."""
 
     CLOUDNATIVE_PG = f"cnpg{_IN_KUBERNETES}", "cnpg:namespace/name@context"
     OPSTREE = f"opstree{_IN_KUBERNETES}", "opstree:namespace/name@context"
@@ -32,14 +32,14 @@ OF_REDIS = (OperatorKind.OPSTREE, OperatorKind.ELASTICACHE)
 
 @dataclass(frozen=True, slots=True)
 class OperatorName:
-    """A parsed operator name.
+    """The parsed name of a Kubernetes resource or AWS resource that manages a database server.
 
     Attributes:
-        text: the name as written.
-        kind: the operator.
-        place: a Kubernetes namespace or an AWS region.
-        name: the resource's name.
-        context: a KUBECONFIG context; empty for the cluster that this pod runs in.
+        text: The name as the user wrote it.
+        kind: The Kubernetes operator or AWS service.
+        place: The Kubernetes namespace or AWS region.
+        name: The resource's name.
+        context: The KUBECONFIG context. Empty for the cluster that this pod runs in.
     """
 
     text: str
@@ -50,7 +50,10 @@ class OperatorName:
 
 
 def parse_operator(text: str, kinds: tuple[OperatorKind, ...] = tuple(OperatorKind)) -> OperatorName:
-    """Parse the name of an operator of one of these kinds; raise ValueError with the expected syntax."""
+    """Parse a Kubernetes or AWS resource name, such as `cnpg:namespace/name`.
+
+    Raise ValueError, with the expected syntax, if the text matches none of `kinds`.
+    """
     for kind in kinds:
         if parts := re.fullmatch(kind.pattern, text):
             return OperatorName(text, kind, **parts.groupdict(""))

@@ -12,7 +12,7 @@ Every engine reads this version, and an erasure can search such pages without de
 
 
 class ParquetPage(NamedTuple):
-    """A page's header. `offset` is where its stored bytes begin."""
+    """The header of a page in a Parquet file. `offset` is the position at which the page's stored bytes begin."""
 
     offset: int
     stored_bytes: int

@@ -21,16 +21,17 @@ class RebuildPhase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PartitionDefinition:
-    """A partition's differences from its parent table.
+    """The indexes, constraints and other details in which a partition differed from its parent table.
 
-    When the partition is recreated, everything else comes from the parent's definition at that time.
+    `tiering untier` uses this record to recreate the partition. Everything else is taken from the parent table.
 
     Attributes:
-        version: of this format; 0 for a partition that left without a full record.
-        columns: the name and field id of each column, in the partition's order.
-        index_names: the parent's index → the partition's. An empty name means that a statement creates it.
-        constraint_names: the parent's foreign key or NOT NULL constraint → the partition's, where they differ.
-        statements: the DDL, in order.
+        version: The version of this format, or 0 if the partition was moved without a complete record.
+        columns: The name and Iceberg field ID of each column, in the partition's order.
+        index_names: Maps each index of the parent to the partition's index. Empty means that `statements` creates it.
+        constraint_names: Maps the parent's foreign key and NOT NULL constraint names to the partition's, if they
+            differ.
+        statements: The DDL statements to run, in order.
     """
 
     version: int = 0
@@ -40,5 +41,5 @@ class PartitionDefinition:
     statements: tuple[tuple[RebuildPhase, str], ...] = ()
 
     def statements_of(self, *phases: RebuildPhase) -> list[str]:
-        """List the statements of some phases."""
+        """List the DDL statements to run in the given phases of recreating the partition."""
         return [statement for phase, statement in self.statements if phase in phases]

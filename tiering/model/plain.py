@@ -1,4 +1,4 @@
-"""The JSON form of values, for `--json` and for exported files."""
+"""Convert Python values to JSON-compatible types, for `--json` output and exported files."""
 
 from __future__ import annotations
 

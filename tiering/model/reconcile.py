@@ -1,4 +1,4 @@
-"""The result of reconciling the stores after a restore or a failover."""
+"""The result of `tiering reconcile`, which makes Tiering's metadata match the data after a restore or a failover."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from tiering.model.text import plural
 
 @dataclass(frozen=True, slots=True)
 class Repair:
-    """One change that a reconciliation made, or that a dry run would make. `unit` is empty if it has none."""
+    """One correction that `tiering reconcile` made, or would make in a dry run.
+
+    `unit` names the affected time range, and is empty if the correction does not concern one.
+    """
 
     dataset: str
     unit: str
@@ -18,10 +21,11 @@ class Repair:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Rows that had left the hot tier and are in no store now.
+    """Moved rows that `tiering reconcile` could not find in any database or bucket.
 
     Attributes:
-        is_substitution: the unit continues with an earlier or later copy, in which at least that many rows differ.
+        is_substitution: Whether an older or newer copy of the time range is used instead. At least `row_count` rows
+            differ in that copy.
     """
 
     dataset: str
@@ -33,7 +37,9 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class Reconciled:
-    """The result of a reconciliation. `divergences` says how the stores differed from the ledger."""
+    """The result of `tiering reconcile`: the mismatches that it found, the corrections that it made, and any lost
+    rows.
+    """
 
     divergences: tuple[str, ...]
     repairs: tuple[Repair, ...]
@@ -45,7 +51,7 @@ class Reconciled:
 
     @property
     def summary(self) -> str:
-        """The result in one line."""
+        """A one-line summary with the number of corrections and of lost rows."""
         if not (self.divergences or self.repairs or self.losses):
             return "the stores agree"
         fate = "lost or changed" if any(loss.is_substitution for loss in self.losses) else "lost"

@@ -1,4 +1,4 @@
-"""The ledger's record of a dataset's retention."""
+"""The retention period that Tiering remembers for a dataset, in order to notice when the policy shortens it."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from tiering.model import Span
 
 @dataclass(frozen=True, slots=True)
 class RecordedRetention:
-    """A dataset's established retention, recorded so that a shortened retention can be recognized.
+    """A dataset's established retention period, saved so that Tiering notices when the policy shortens it.
 
     Attributes:
-        usual: None means forever.
-        shorter, shortened_at: a shorter one that has expired units since then, and is not yet the usual one.
+        usual: The established retention period. None means forever.
+        shorter: A shorter period that has already been used to expire rows, but does not count as established yet.
+        shortened_at: When the shorter period was first used.
     """
 
     usual: Span | None

@@ -1,4 +1,4 @@
-"""Data model of disaster recovery: objectives, recovery points, measurements and drill reports."""
+"""Data classes for disaster recovery and its tests (drills): objectives, recovery points, measurements and reports."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ SESSIONS_WARNING = (
 
 
 class Recovery(StrEnum):
-    """Whether a recovery restores all stores of a recovery group, or only the failed stores."""
+    """Whether a recovery restores all databases that a group of components needs, or only the failed databases."""
 
     FULL = "full"
     PARTIAL = "partial"
 
 
 PLATFORM_COMPONENT = "mongodb/platform"
-"""The component name of the MongoDB at TIERING_PLATFORM_URL. Every full drill of recovery tier 1 includes it."""
+"""The component name of the MongoDB of TradingAgents-CN. Every full recovery test of recovery tier 1 includes it."""
 
 
 class Component(StrEnum):
-    """The built-in parts of the system that a drill recovers: the stores and the jobs that move data.
+    """The built-in components that a disaster recovery test can recover: the databases and the jobs that move data.
 
     Application components are defined in the policy file.
     """
@@ -45,24 +45,26 @@ class Component(StrEnum):
 
 
 class Pick(StrEnum):
-    """Why a recovery point was chosen."""
+    """How a disaster recovery test chose the point in time to restore to."""
 
     LATEST = "latest"
     RANDOM = "random"
     OLDEST = "oldest"
     INVENTORY = "inventory"
-    """The time of the newest lake backup. The lake is probed at this time if the latest ledger is newer."""
+    """The time of the newest backup of the Parquet files. They are tested at this time if the metadata backup is
+    newer.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeQuery:
-    """A read query from the policy file with which a drill checks a restored store.
+    """A read query from the policy file, with which a disaster recovery test checks a restored database.
 
     Attributes:
         text: SQL, a MongoDB command as Extended JSON, or a Redis command.
-        database: `hot` or `warm`; only for PostgreSQL and MongoDB.
-        rows_min: the probe fails if the result has fewer rows, unless the primary had as few.
-        timeout: the query is stopped after this long; None means the RTO of its tier.
+        database: `hot` or `warm`. Only used for PostgreSQL and MongoDB.
+        rows_min: The check fails if the result has fewer rows, unless production had just as few.
+        timeout: How long the query may run. None means the RTO of the component's recovery tier.
     """
 
     store: StoreName
@@ -74,11 +76,11 @@ class ProbeQuery:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A test whose result shows that a component works.
+    """A check that shows whether a component works after it has been restored.
 
     Attributes:
-        stores: the stores that it needs.
-        query: None for a built-in test.
+        stores: The databases that the check needs.
+        query: The query to run, or None for a built-in check.
     """
 
     name: str
@@ -89,13 +91,13 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Objective:
-    """The RTO and RPO of one recovery tier, a group of components that are recovered together.
+    """The recovery time and recovery point objectives (RTO and RPO) for a group of components that recover together.
 
     Attributes:
-        tier: tier 1 is recovered first.
-        rto: the maximum time from the incident until it serves again.
-        rpo: the maximum span of recent writes that may be lost.
-        probes: those of its components. A component is recovered when all of its probes succeed.
+        tier: The group's number. Group 1 is recovered first.
+        rto: The maximum time from the incident until the components work again.
+        rpo: The maximum span of recent writes that may be lost.
+        probes: The checks for the components. A component is recovered when all of its checks pass.
     """
 
     tier: int
@@ -106,7 +108,7 @@ class Objective:
 
     @property
     def stores(self) -> frozenset[StoreName]:
-        """The stores that its components need."""
+        """The databases and buckets that the components of this recovery group need."""
         return frozenset(store for probe in self.probes for store in probe.stores)
 
 
@@ -115,10 +117,10 @@ class Objectives:
     """The `disaster_recovery:` section of the policy file.
 
     Attributes:
-        detection: the time to detect an incident; added to every measured RTO.
-        probe: the time within which a component's probe query must return.
-        unused: the components that the policy file defines but puts in no tier.
-        platform_rpo: the RPO of `PLATFORM_COMPONENT`; by default, that of tier 1.
+        detection: The time that it takes to detect an incident. It is added to every measured recovery time.
+        probe: The time within which a component's test query must return.
+        unused: The components that the policy file defines but assigns to no recovery tier.
+        platform_rpo: The RPO for the MongoDB of TradingAgents-CN. By default, this is the RPO of recovery tier 1.
     """
 
     tiers: tuple[Objective, ...]
@@ -129,19 +131,19 @@ class Objectives:
     platform_rpo: timedelta | None = None
 
     def of(self, tier: int) -> Objective:
-        """Return a tier's objectives; raise KeyError if there is no such tier."""
+        """Return the RTO and RPO of a recovery tier. Raise KeyError if there is no such tier."""
         return {objective.tier: objective for objective in self.tiers}[tier]
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What a drill has to restore.
+    """The components and databases that a disaster recovery test has to restore.
 
     Attributes:
-        components: those that must work afterwards.
-        probes: those to run: the probes of these components that use a failed store.
-        failed: the stores that are assumed lost.
-        stores: those to restore: the failed ones, and stand-ins for the surviving ones, which a drill must not touch.
+        components: The components that must work afterwards.
+        probes: The checks to run, which are those checks of the components that use a failed database.
+        failed: The databases that are assumed to be lost.
+        stores: The databases to restore. These include copies of the surviving ones, which the test must not touch.
     """
 
     recovery: Recovery
@@ -154,14 +156,14 @@ class Scope:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """The range of times to which one store can be restored.
+    """The range of times to which one database can be restored.
 
     Attributes:
-        moments: the only restorable times; empty if WAL or oplog makes every time in the window restorable.
-        gap: describes what is missing from the archive between or after them; empty if nothing is.
-        holes: open intervals that cannot be restored, such as from the end of an archive to the next backup.
-        abandoned: open intervals whose commits are not on the current timeline, although they may be restorable.
-        timelines: describes the timelines, if there is more than one.
+        moments: The only restorable times. Empty if archived WAL or oplog makes the whole range restorable.
+        gap: A description of what is missing from the archive between or after those times, or empty.
+        holes: Open intervals that cannot be restored, such as from the end of an archive to the next backup.
+        abandoned: Open intervals whose commits are not on the current timeline, although they may be restorable.
+        timelines: A description of the timelines, if there is more than one.
     """
 
     store: StoreName
@@ -177,7 +179,7 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPoint:
-    """A recovery target of a drill, and why it was chosen."""
+    """A point in time that a disaster recovery test restores to, and how it was chosen."""
 
     pick: Pick
     at: datetime
@@ -185,13 +187,13 @@ class RecoveryPoint:
 
 @dataclass(frozen=True, slots=True)
 class Beat:
-    """One heartbeat record, written identically to every available store.
+    """A heartbeat: a small record that is regularly written to every database, to measure data loss after a restore.
 
     Attributes:
-        chain: identifies the chain; changes when an operator starts a new one.
-        seq: counts from 1 without gaps.
-        at: when it was created, by the primary's clock.
-        digest: sha256(previous digest || payload), hexadecimal.
+        chain: The ID of the series of heartbeats. It changes when an operator starts a new series.
+        seq: The sequence number, which counts from 1 without gaps.
+        at: When the heartbeat was created, by the primary's clock.
+        digest: sha256(previous digest || payload), in hexadecimal.
     """
 
     chain: str
@@ -202,7 +204,7 @@ class Beat:
 
 @dataclass(frozen=True, slots=True)
 class ChainVerdict:
-    """The result of validating the heartbeat chain of a restored store.
+    """The result of checking that the hash-linked heartbeat records in a restored database have no gaps or errors.
 
     Attributes:
         first: the oldest heartbeat examined; None if there is none.
@@ -218,7 +220,7 @@ class ChainVerdict:
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A timed phase of a drill."""
+    """The name and duration of one phase of a disaster recovery test."""
 
     name: str
     subject: str
@@ -228,7 +230,9 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class Defect:
-    """A reason why a drill failed: a stable code, the affected store or component, and a description."""
+    """A reason why a disaster recovery test failed: a stable code, the affected database or component, and a
+    message.
+    """
 
     code: str
     subject: str
@@ -237,9 +241,9 @@ class Defect:
 
 @dataclass(frozen=True, slots=True)
 class StageOutcome:
-    """The result of one stage of a drill.
+    """The result of one stage of a disaster recovery test.
 
-    `is_skipped` means that the stage had nothing to work on, usually because of an earlier defect.
+    `is_skipped` means that the stage had nothing to work on, usually because an earlier stage failed.
     """
 
     text: str
@@ -249,12 +253,12 @@ class StageOutcome:
 
 @dataclass(frozen=True, slots=True)
 class DrillPlan:
-    """What a drill restores and probes.
+    """What a disaster recovery test will restore and check.
 
     Attributes:
-        sources: each as `<store>/<source>`.
-        points: the latest recovery point first; empty if the stores have none in common.
-        needs_search: the latest point is corrupt, and the last good one has yet to be found.
+        sources: The servers to restore, each as `<store>/<source>`, such as `postgresql/hot`.
+        points: The times to restore to, latest first. Empty if there is no time to which all servers can be restored.
+        needs_search: Whether the data at the latest time is corrupt, so that the last good time must still be found.
     """
 
     sources: tuple[str, ...]
@@ -264,20 +268,23 @@ class DrillPlan:
     needs_search: bool = False
 
     def components_at(self, point: RecoveryPoint) -> tuple[str, ...]:
-        """Return the components to probe at a recovery point. Older points are only restored and verified."""
+        """Return the components to test after restoring to `point`.
+
+        Components are only tested at the latest point in time. Older points are only restored and verified.
+        """
         return self.components if point.pick is Pick.LATEST else ()
 
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """A component's measured RTO and RPO, beside its objectives.
+    """The recovery time and data loss that were measured for a component, together with its objectives.
 
     Attributes:
-        is_recovered: its stores were restored and its probes passed.
-        rto: the time from the incident to its first correct result; None if there was none.
-        rpo: the time between the last recovered write and the incident; None if unknown or not recovered.
-        text: the probes and their results.
-        rpo_borrowed_from: whose data loss `rpo` is, if it was not measured in the component's own stores.
+        is_recovered: Whether the component's databases were restored and its checks passed.
+        rto: The time from the incident to the component's first correct result. None if there was no such result.
+        rpo: The time between the last recovered write and the incident. None if unknown or not recovered.
+        text: A description of the checks and their results.
+        rpo_borrowed_from: Where `rpo` was measured, if not in the component's own databases.
     """
 
     component: str
@@ -291,22 +298,22 @@ class Measured:
 
     @property
     def is_met(self) -> bool:
-        """Whether it recovered within both objectives."""
+        """Whether the component was recovered within both its recovery time (RTO) and its data loss (RPO) objective."""
         in_time = self.rto is not None and self.rto <= self.rto_objective
         return self.is_recovered and in_time and self.rpo is not None and self.rpo <= self.rpo_objective
 
 
 @dataclass(frozen=True, slots=True)
 class DrillReport:
-    """The result of a drill.
+    """The result of a disaster recovery test (a drill).
 
     Attributes:
-        drill_id: `<UTC time>-tier<n>-<incident>`.
-        tier: the recovery tier; 0 for a drill of a whole region.
-        scope: why these stores and components were chosen.
-        seed: the seed of every random choice.
-        incident_at: the time from which the RTO counts forward and the RPO backward. Nothing stored later was used.
-        common_seq: the last heartbeat that all stores had at the latest recovery point; 0 if there is none.
+        drill_id: An ID of the form `<UTC time>-tier<n>-<incident>`.
+        tier: The recovery tier that was tested, or 0 for a test of a whole region.
+        scope: An explanation of why these databases and components were chosen.
+        seed: The seed for all random choices.
+        incident_at: The time of the simulated incident. Nothing that was stored later was used.
+        common_seq: The number of the last heartbeat that all databases had at the latest recovery point, or 0.
     """
 
     drill_id: str
@@ -327,13 +334,13 @@ class DrillReport:
 
     @property
     def passed(self) -> bool:
-        """Whether there is no defect and every objective was met."""
+        """Whether the recovery test found no problem, and every component met its RTO and RPO."""
         return bool(self.measured) and not self.defects and all(measurement.is_met for measurement in self.measured)
 
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """The outcome of one store's recovery."""
+    """The result of restoring one database or bucket: where it was restored to, and whether that succeeded."""
 
     store: StoreName
     place: str
@@ -343,13 +350,14 @@ class Recovered:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryOutcome:
-    """The outcome of a recovery.
+    """The result of recovering the databases and buckets from backups.
 
     Attributes:
-        reconciled: None if the configured stores were not restored, or could not be reconciled yet.
-        notes: what the operator still has to know or do.
-        backups: the ID of the full backup that each source got afterwards.
-        unfinished: why the stores, although reconciled, lack a new backup or heartbeat chain.
+        reconciled: The result of making Tiering's metadata match the restored data. None if the configured servers were
+            not the ones restored, or if this step could not run yet.
+        notes: What the operator still has to know or do.
+        backups: The ID of the full backup that was taken of each server afterwards.
+        unfinished: Why a new backup or a new series of heartbeats could not be started afterwards.
     """
 
     recovered: list[Recovered]
@@ -360,7 +368,7 @@ class RecoveryOutcome:
 
     @property
     def failures(self) -> list[str]:
-        """Why each store that was not restored has failed."""
+        """The error message for each database or bucket that could not be restored."""
         return [recovered.text for recovered in self.recovered if not recovered.is_good]
 
     @property
@@ -372,7 +380,9 @@ class RecoveryOutcome:
 
     @property
     def remarks(self) -> list[str]:
-        """The result of the reconcile, the new backups and the notes, one sentence each."""
+        """Sentences for the final report: the result of the reconciliation, the new backups, unfinished steps and
+        notes.
+        """
         remarks = [f"Reconciled: {self.reconciled.summary}."] if self.reconciled else []
         remarks += [f"Backed up {source}: {backup_id}." for source, backup_id in self.backups.items()]
         remarks += [f"Not finished: {problem} Then run `tiering recover --finish`." for problem in self.unfinished]
@@ -381,12 +391,12 @@ class RecoveryOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Destinations:
-    """The target locations of a recovery, with warnings for the operator.
+    """Where a recovery will restore each database, with warnings for the operator.
 
     Attributes:
-        into: the destination of each `store` or `store/source`; empty if nothing needs to be recovered.
-        warnings: what is left out and why, and what the operator has to do first.
-        is_side_copy: the restored servers will run beside the primary, and do not replace it.
+        into: The destination for each `store` or `store/source`. Empty if nothing needs to be recovered.
+        warnings: What is left out and why, and what the operator has to do first.
+        is_side_copy: Whether the restored servers will run alongside production instead of replacing it.
     """
 
     into: Mapping[str, str]

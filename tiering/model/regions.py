@@ -1,4 +1,4 @@
-"""Data model of regions: their policy, replication status, and failovers."""
+"""Data classes for multi-region setups: the policy settings, the replication status, and failovers."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from tiering.model.reconcile import Reconciled
 from tiering.model.text import TimeStyle, format_time, markdown
 
 FENCED = "it is fenced"
-"""The value of `Copy.why_not` for a PostgreSQL primary that is read-only."""
+"""The reason (`Copy.why_not`) that is reported for a PostgreSQL primary whose writes have been blocked."""
 
 
 class Decide(StrEnum):
-    """Who decides to fail over."""
+    """Whether a failover to another region is decided by a person or automatically."""
 
     PERSON = "person"
     AUTOMATIC = "automatic"
@@ -42,12 +42,12 @@ class RegionPolicy:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Every region once, the primary first."""
+        """The names of all regions without duplicates, starting with the primary region."""
         return tuple(dict.fromkeys((self.primary, *self.backups, self.witness)))
 
 
 class Role(StrEnum):
-    """A store's current role in its region: primary, replica, or unreachable."""
+    """A database's current role in its region: primary, replica (COPY) or unreachable (SILENT)."""
 
     PRIMARY = "primary"
     COPY = "copy"
@@ -56,15 +56,15 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """The status of one store in one region.
+    """The replication status of one database or bucket in one region.
 
     Attributes:
-        store: `<store>/<source>`, as in the heartbeat.
-        region: the region's name.
-        role: primary, replica, or unreachable.
-        reached: the time of its newest heartbeat; None if it has none or is unreachable.
-        lag: its replication lag; None if unknown.
-        why_not: why it cannot be promoted; empty if it can.
+        store: The name of the database or bucket, such as `postgresql/hot`.
+        region: The region's name.
+        role: Primary, replica, or unreachable.
+        reached: The time of the newest heartbeat record that has arrived. None if there is none or it cannot be read.
+        lag: The replication lag. None if unknown.
+        why_not: Why this replica cannot be promoted. Empty if it can.
     """
 
     store: str
@@ -76,23 +76,23 @@ class Copy:
 
     @property
     def can_take_over(self) -> bool:
-        """Whether it is the primary or can be promoted."""
+        """Whether this database is already the primary, or is a replica that can be promoted."""
         return not self.why_not
 
     @property
     def is_cache(self) -> bool:
-        """Whether it is Redis, which never prevents a failover."""
+        """Whether this database is the Redis cache, whose state never prevents a failover."""
         return self.store.startswith("redis")
 
 
 @dataclass(frozen=True, slots=True)
 class Region:
-    """The status of a region and its stores.
+    """The replication status of a region and of its databases and buckets.
 
     Attributes:
-        name: its name in the policy file.
-        copies: the status of each of its stores.
-        why_not: why the region cannot be promoted, apart from the reasons of its stores.
+        name: The region's name in the policy file.
+        copies: The status of each database and bucket in the region.
+        why_not: Why the region as a whole cannot be promoted. Each of `copies` may have its own reason too.
     """
 
     name: str
@@ -101,7 +101,7 @@ class Region:
 
     @property
     def is_primary(self) -> bool:
-        """Whether every reachable store here accepts writes."""
+        """Whether every reachable database in this region accepts writes."""
         roles = {copy.role for copy in self.copies} - {Role.SILENT}
         return roles == {Role.PRIMARY}
 
@@ -113,7 +113,7 @@ class Region:
 
     @property
     def lag(self) -> timedelta | None:
-        """The largest replication lag of its stores; None if any is unknown."""
+        """The largest replication lag of the region's databases and buckets, or None if any lag is unknown."""
         lags = [copy.lag for copy in self.copies]
         known_lags = [lag for lag in lags if lag is not None]
         return max(known_lags) if known_lags and len(known_lags) == len(lags) else None
@@ -136,7 +136,7 @@ class Picture:
     problems: tuple[str, ...] = ()
 
     def of(self, name: str) -> Region:
-        """Return a region; raise KeyError if there is none of this name."""
+        """Return the status of the named region. Raise KeyError if there is no such region."""
         return {region.name: region for region in self.regions}[name]
 
 
@@ -155,21 +155,21 @@ class Step(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SwitchPlan:
-    """The plan of a failover or switchover.
+    """The plan for making another region the primary, either after a failure or as a planned switchover.
 
     Attributes:
-        to: the region to promote.
-        old: the current primary.
-        reached: for each store, the time up to which its replica has all writes; None if it has none.
-        refusals: why it cannot be done now.
-        is_guarded: the old region's guard fences it when its lease ends. Otherwise an operator must shut it down.
-        phrase: the confirmation phrase that approves it.
-        is_planned: a switchover. The old region is up, so writes stop first, replicas catch up, and nothing is lost.
-        approved_by: who approved an earlier, unfinished run, which has already fenced the old region.
-        silent: the unreachable stores of the old region, each with the cause.
-        warnings: what is wrong with the cache. The failover goes on without it.
-        manual: the databases that a person has to promote.
-        fencing_obstacle: why the old region's guard cannot fence it.
+        to: The region to promote.
+        old: The current primary region.
+        reached: For each database, the time up to which its replica has all writes, or None if it has none.
+        refusals: The reasons why the failover is not possible now.
+        is_guarded: Whether the old region blocks its own writes when its lease ends. If not, an operator must stop it.
+        phrase: The text that the operator must type to approve the plan.
+        is_planned: Whether the old region is up. If so, writes stop first, replicas catch up, and nothing is lost.
+        approved_by: Who approved an earlier, unfinished attempt, which has already blocked writes in the old region.
+        silent: The unreachable databases of the old region, each with the cause.
+        warnings: Problems with the Redis cache. The failover continues without the cache.
+        manual: The databases that a person has to promote.
+        fencing_obstacle: Why the old region cannot block its own writes.
     """
 
     to: str
@@ -202,7 +202,7 @@ class SwitchPlan:
         return notes + [f"You will be asked to promote {store}. Do not promote it earlier." for store in self.manual]
 
     def is_confirmed_by(self, phrase: str) -> bool:
-        """Return whether a phrase approves the plan."""
+        """Return whether the text that the operator typed is the confirmation phrase for this failover."""
         return phrase == self.phrase
 
     @property
@@ -212,7 +212,7 @@ class SwitchPlan:
 
     @property
     def markdown(self) -> str:
-        """The plan as shown for approval."""
+        """The failover plan as Markdown, to show to the person who approves it."""
         lines = [f"## Fail over from {self.old} to {self.to}", "", markdown(self.outlook)]
         lines += [line for note in self.notes for line in ("", markdown(note))]
         if not self.is_sure:
@@ -230,17 +230,17 @@ class SwitchPlan:
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """A completed failover.
+    """The result of a completed failover to another region.
 
     Attributes:
-        to: the new primary.
-        old: the previous primary.
-        epoch: the fencing epoch; a region with a lower one must not write.
-        approved_by: who approved it.
-        reached: for each store, the time up to which it has all writes.
-        seconds: the duration of each step, or of detecting that an earlier run had completed it.
-        reconciled: the reconciliation of the new primary's stores; None if it failed.
-        warnings: why the cache was not promoted.
+        to: The new primary region.
+        old: The previous primary region.
+        epoch: The fencing token. A region with a lower number must not write.
+        approved_by: Who approved the failover.
+        reached: For each database, the time up to which it has all writes.
+        seconds: The duration of each step, or of detecting that an earlier attempt had completed the step.
+        reconciled: The result of making Tiering's metadata match the new primary's data. None if that failed.
+        warnings: Why the Redis cache was not promoted.
     """
 
     to: str
@@ -255,15 +255,15 @@ class Switch:
 
 @dataclass(frozen=True, slots=True)
 class AbortPlan:
-    """The plan to abort a failover, which leaves the old primary in its role.
+    """The plan for aborting a failover, so that the old region remains the primary.
 
     Attributes:
-        to: the region that was to be promoted.
-        old: the region that stays the primary.
-        epoch: the failover's epoch. The old region gets the next one.
-        refusals: why it cannot be aborted.
-        pending: the stores whose promotion was requested, with an unknown result.
-        phrase: the confirmation phrase that approves it.
+        to: The region that was to be promoted.
+        old: The region that stays the primary.
+        epoch: The failover's fencing token. The old region gets the next number.
+        refusals: The reasons why the failover cannot be aborted.
+        pending: The databases whose promotion was requested, with an unknown result.
+        phrase: The text that the operator must type to approve the abort.
     """
 
     to: str

@@ -1,6 +1,7 @@
-"""Requests and reports of a repair, which recovers rows that were deleted or changed by mistake.
+"""The options and reports of `tiering repair`, which recovers rows that were deleted or changed by mistake.
 
-A repair compares production with a side copy: a server restored to a time before the mistake.
+A repair restores a backup from before the mistake to a separate server (the *side copy*), and compares that server with
+production.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ ALL_TRIGGERS = "all"
 
 
 class RowState(StrEnum):
-    """How a row in the restored side copy compares with the same row in production.
+    """How a row in a restored backup compares with the same row in production.
 
     `OVERTAKEN` means that someone else wrote the row after the comparison, so the repair does not change it.
     """
@@ -38,20 +39,21 @@ DIFFERING = (RowState.MISSING, RowState.CHANGED)
 
 @dataclass(frozen=True, slots=True)
 class RepairRequest:
-    """The options of a repair: which rows to recover, from what time, and how to write them.
+    """The options of `tiering repair`: which rows to recover from a backup, from what time, and how to write them.
 
     Attributes:
-        name: a dataset or a table; with `is_collection`, a collection.
-        to: a time before the mistake.
-        where: selects rows by their values at that time: SQL, or a MongoDB filter in Extended JSON.
-        replaces: changed rows get their earlier values too.
-        columns: the only columns or top-level fields that are compared and replaced; empty for all.
-        into: a new table or collection that gets the missing and changed rows instead.
-        inserts_missing: missing rows return although only some columns are replaced.
-        fire, suppress: names of triggers and rules, or `all` for those that neither names.
-        trusts_keys: a row that has an earlier row's key is that row, whatever speaks against it.
-        keep_hours: how long the side copy stays for the next try; None leaves a kept one its deadline.
-        is_dry_run: nothing will be written, so no choice is needed yet.
+        name: The dataset or table to repair, or the collection if `is_collection` is set.
+        to: A time before the mistake.
+        where: A condition on the rows' values at that time, as SQL or as a MongoDB filter in Extended JSON.
+        replaces: Whether changed rows get their earlier values back too.
+        columns: The columns or top-level fields to compare and replace. Empty means all.
+        into: A new table or collection to write the missing and changed rows to, instead of the original.
+        inserts_missing: Whether missing rows are inserted even though only some columns are replaced.
+        fire, suppress: The triggers and rules to run or to skip. `all` stands for those that are in neither list.
+        trusts_keys: Whether rows with the same key always count as the same row, even if the key seems to be reused.
+        keep_hours: How long to keep the restored server for another attempt. None leaves an existing deadline
+            unchanged.
+        is_dry_run: Whether nothing will be written, so that choices about writing are not required yet.
     """
 
     name: str
@@ -87,16 +89,16 @@ class RepairRequest:
 
 @dataclass(frozen=True, slots=True)
 class TableDifference:
-    """Counts of how the selected rows of a table or collection differ between the side copy and production.
+    """Counts of how the selected rows of a table or collection differ between a restored backup and production.
 
-    It contains no row values, so Prefect may store it.
+    This object contains no row values, so Prefect may store it.
 
     Attributes:
-        pending_count: the rows that have yet to be written.
-        changed_columns: column → the number of changed rows that differ in it.
-        refusals: cause → the number of rows that production has refused for it.
-        inserted, replaced: the two kinds of written rows.
-        differing: the written rows that were unlike the side copy's after the last write.
+        pending_count: The number of rows that still have to be written.
+        changed_columns: For each column, the number of rows in which it differs.
+        refusals: For each error, the number of rows that production rejected with it.
+        inserted, replaced: The numbers of rows that the repair has inserted and overwritten.
+        differing: The number of written rows that still differed from the backup afterwards.
     """
 
     table: str
@@ -118,9 +120,9 @@ class TableDifference:
 
 @dataclass(frozen=True, slots=True)
 class ExampleRow:
-    """A sample differing row, with the earlier and current text of the changed columns.
+    """An example of a row that differs between a backup and production, with the old and current values as text.
 
-    `today` is empty if the row is missing.
+    `today` is empty if the row is missing from production.
     """
 
     key: str
@@ -136,15 +138,16 @@ class ExampleRow:
 
 @dataclass(frozen=True, slots=True)
 class RepairReport:
-    """The state of a repair: its plan before it writes, and its result afterwards.
+    """The report of `tiering repair`. It describes the plan before any rows are written, and the result afterwards.
 
     Attributes:
-        restored_at: the time of the side copy. Without PITR it is that of the last backup before the requested time.
-        action: what is done with the pending rows.
-        phrase: what an approver has to type; empty unless rows are replaced.
-        tables: parents first.
-        obstacles: why nothing, or nothing more, is written; each with its remedy.
-        unchecked: what the verdict does not cover. The warnings say why.
+        restored_at: The time that the backup was restored to. Without PITR, this is the time of the last backup before
+            the requested time.
+        action: A description of what will be done with the differing rows.
+        phrase: The text that the approver must type. Empty unless rows are overwritten.
+        tables: The differences in each table, with parent tables first.
+        obstacles: The reasons why writing cannot start or continue, each with its remedy.
+        unchecked: What the repair could not check. The warnings say why.
     """
 
     restored_at: datetime
@@ -186,7 +189,7 @@ class RepairReport:
 
     @property
     def verdict(self) -> str:
-        """The result in a few words."""
+        """The result of the repair in a few words, such as "repaired" or "no row to repair"."""
         if self.problems:
             return "not repaired"
         verdict = "repaired" if self.written_count else "no row to repair"
@@ -194,18 +197,20 @@ class RepairReport:
 
     @property
     def proposal(self) -> str:
-        """The plan in one line."""
+        """A one-line summary of what the repair will do, with the number of rows and the time they are restored
+        from.
+        """
         moment = format_time(self.restored_at, TimeStyle.SECOND)
         return f"{self.action}: {plural(self.pending_count, 'row')} as of {moment}"
 
     @property
     def markdown(self) -> str:
-        """The plan, for the approval form."""
+        """The repair plan as Markdown, for the approval form."""
         lines = [f"- {markdown(str(line))}" for line in (*self.tables, *self.warnings)]
         if self.phrase:
             lines += ["", f"To approve, write: `{self.phrase}`"]
         return "\n".join([f"**{markdown(self.proposal)}**", "", *lines])
 
     def is_confirmed_by(self, text: str) -> bool:
-        """Return whether an approver's text allows the plan."""
+        """Return whether the approver typed the required confirmation phrase, or no phrase is required."""
         return not self.phrase or text == self.phrase

@@ -1,4 +1,4 @@
-"""What the flows return to a parent flow or a program. See docs/optional/your-prefect.md."""
+"""The result objects that Tiering's Prefect flows return to their caller. See docs/optional/your-prefect.md."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tiering.model.tenants import TenantExpiry
 
 @dataclass(frozen=True)
 class FlowResult:
-    """The result of a flow run.
+    """The result of a Prefect flow run.
 
     Attributes:
-        summary: what the run did, in one line.
-        count: the number that the summary gives, such as units moved or copies deleted.
-        problems: dataset, unit or server → its error. A run with problems ends as Failed.
+        summary: What the run did, in one line.
+        count: The number in the summary, such as how many time ranges were moved or old copies were deleted.
+        problems: The error for each dataset, time range or server that failed. A run with problems ends as Failed.
     """
 
     summary: str
@@ -28,15 +28,15 @@ class FlowResult:
 
 @dataclass(frozen=True)
 class MoveResult(FlowResult):
-    """The result of `hot_to_warm`, `compress`, `warm_to_cold`, `archive` or `expire`.
+    """The result of the flow `hot_to_warm`, `compress`, `warm_to_cold`, `archive` or `expire`.
 
     Attributes:
-        due: the planned moves, also those of a dry run.
-        receipts: one for each move that the run worked on.
-        quarantined: the units of the run's datasets that wait for `tiering release`.
-        waiting: why due units were left to a later run.
-        backlog: how many due units were beyond `sweep.run_budget`. Only a deployment's own run leaves any.
-        tenant_expiries: one for each dataset with `tenant_retention`.
+        due: The planned moves. A dry run lists them too.
+        receipts: The result of each move that the run worked on.
+        quarantined: The time ranges that failed a check and are waiting for `tiering release`.
+        waiting: The reasons why due moves were postponed to a later run.
+        backlog: The number of due moves that exceeded `sweep.run_budget`. Only a deployment's own run postpones any.
+        tenant_expiries: The result of per-tenant retention, for each dataset that has `tenant_retention`.
     """
 
     due: tuple[Move, ...] = ()
@@ -49,11 +49,11 @@ class MoveResult(FlowResult):
 
 @dataclass(frozen=True)
 class BackupResult(FlowResult):
-    """The result of `backup`.
+    """The result of the `backup` flow.
 
     Attributes:
-        backup_ids: the backups that the run took.
-        proven: the catalogue entries of those that passed a test restore.
+        backup_ids: The IDs of the backups that the run took.
+        proven: The catalog entries of the backups that passed a test restore.
     """
 
     backup_ids: tuple[str, ...] = ()

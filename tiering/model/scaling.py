@@ -8,7 +8,7 @@ from enum import StrEnum
 
 
 class Scaled(StrEnum):
-    """A store that can be scaled, by its key in the policy file."""
+    """The systems that can be scaled automatically. Each value is the system's key in the policy file."""
 
     REDIS = "redis_cluster"
     POSTGRESQL = "postgresql_replicas"
@@ -16,7 +16,7 @@ class Scaled(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ScalingPolicy:
-    """One store's entry in the `auto_scaling:` section of the policy file.
+    """The autoscaling thresholds and limits for Redis or PostgreSQL, from `auto_scaling:` in the policy file.
 
     Attributes:
         scale_out: the utilisation at which a node is added.
@@ -53,13 +53,13 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class ScalingState:
-    """A store's current node count, and whether it may be scaled now.
+    """The current number of Redis or PostgreSQL nodes, and whether that number may be changed now.
 
     Attributes:
-        nodes: the number of nodes.
-        changed_at: when that number last changed; None if no change is known.
-        busy: why scaling is blocked now; empty if it is not.
-        may_scale_in: False if only a person may remove nodes.
+        nodes: The number of nodes.
+        changed_at: When the number of nodes last changed. None if no change is known.
+        busy: Why scaling is blocked now. Empty if it is not blocked.
+        may_scale_in: Whether nodes may be removed automatically, rather than only by a person.
     """
 
     nodes: int
@@ -69,7 +69,7 @@ class ScalingState:
 
 
 class Action(StrEnum):
-    """Scale out, scale in, or do nothing."""
+    """What the autoscaler should do: add a node, remove a node, or nothing."""
 
     OUT = "out"
     IN = "in"
@@ -78,13 +78,13 @@ class Action(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A scaling decision and its reason.
+    """An autoscaling decision and its reason.
 
     Attributes:
-        action: one step out or in, or none.
-        nodes: the target number of nodes.
-        reason: why, also when nothing is done.
-        not_before: the earliest time at which the decision can change; None if that depends only on the load.
+        action: Whether to add a node, remove a node, or do nothing.
+        nodes: The target number of nodes.
+        reason: The explanation for the decision, which is given even if nothing is done.
+        not_before: The earliest time at which the decision can change. None if that depends only on the load.
     """
 
     action: Action

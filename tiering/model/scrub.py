@@ -1,4 +1,4 @@
-"""The result of a scrub, the job that checks the lake's files for damage and repairs them."""
+"""The result of `tiering scrub`, which checks the Parquet files on S3 for damage and repairs them."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from tiering.model.text import format_bytes, plural
 
 BUDGET_GIB = 10
-"""How much one scrub reads by default."""
+"""The default number of GiB that one run of `tiering scrub` reads from S3."""
 
 
 @dataclass(frozen=True, slots=True)
 class DamagedObject:
-    """A lake object that was missing or damaged.
+    """A cold-tier file on S3 that was found to be missing or damaged.
 
     Attributes:
-        code: as in `tiering fsck`.
-        repaired_from: where its intact copy came from, or would in a dry run; empty if there is none.
-        remedy: what the operator should do; empty if it has a repair.
+        code: The problem code, which is the same as in `tiering fsck`.
+        repaired_from: Where an intact copy was taken from, or would be in a dry run. Empty if there is no intact copy.
+        remedy: What the operator should do. Empty if the file can be repaired automatically.
     """
 
     subject: str
@@ -30,12 +30,12 @@ class DamagedObject:
 
 @dataclass(frozen=True, slots=True)
 class ScrubReport:
-    """What a scrub checked and found.
+    """The result of checking the cold-tier files on S3 for damage.
 
     Attributes:
-        object_count: the objects whose presence and size were checked.
-        read_count, read_bytes: those that were also read whole.
-        archived_count: those that were not read because of their storage class.
+        object_count: The number of files whose presence and size were checked.
+        read_count, read_bytes: The number and total size of the files that were also read completely.
+        archived_count: The number of files that were not read because of their S3 storage class.
     """
 
     dry_run: bool
@@ -52,7 +52,7 @@ class ScrubReport:
 
     @property
     def summary(self) -> str:
-        """The result in one line."""
+        """A one-line summary of how many files were read, found damaged and repaired."""
         if not self.object_count:
             return "nothing was checked: there is no cold unit"
         read_text = (

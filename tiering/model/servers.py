@@ -7,25 +7,25 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class PostgresFacts:
-    """The configuration of a PostgreSQL server, and our role's privileges on it.
+    """The configuration of a PostgreSQL server, and the privileges that Tiering's role has on it.
 
     Attributes:
-        version: `server_version_num`.
-        may_create: whether our role may create schemas in the database.
-        may_replicate: whether it may stream WAL.
-        provider: a managed service that does not expose WAL, such as "Amazon RDS"; empty if self-hosted.
-        wal_level, summarize_wal, slot_keeps: settings; `slot_keeps` is `max_slot_wal_keep_size`.
-        tablespaces: its non-default tablespaces.
-        lost: our session settings that did not take effect.
-        timescaledb: the extension's version; empty if it is not installed.
-        programs: the major version of the PostgreSQL programs on this machine; 0 if there are none.
-        role: our role's name, quoted for SQL.
-        grants: what backups need and the role lacks, each as it stands between GRANT and TO.
-        replication: why the server refuses our replication connection; empty if it accepts it.
-        client: our address as the server sees it; empty on a Unix socket.
-        has_slot: whether the archiver's replication slot exists, or there is room for it.
-        wal_senders: `max_wal_senders`, less those that replicas and other tools use.
-        is_pooled: our URL names a session pooler.
+        version: The value of `server_version_num`.
+        may_create: Whether the role may create schemas in the database.
+        may_replicate: Whether the role may stream WAL.
+        provider: The name of a managed service that does not expose WAL, such as "Amazon RDS". Empty if self-hosted.
+        wal_level, summarize_wal, slot_keeps: Server settings. `slot_keeps` is `max_slot_wal_keep_size`.
+        tablespaces: The server's non-default tablespaces.
+        lost: The session settings that Tiering requested but that did not take effect.
+        timescaledb: The version of TimescaleDB. Empty if it is not installed.
+        programs: The major version of the PostgreSQL programs on this machine, or 0 if there are none.
+        role: The role's name, quoted for SQL.
+        grants: The missing privileges that backups need, each as the text between GRANT and TO.
+        replication: Why the server refuses a replication connection. Empty if it accepts one.
+        client: Tiering's address as the server sees it. Empty on a Unix socket.
+        has_slot: Whether the WAL archiver's replication slot exists or can be created.
+        wal_senders: `max_wal_senders`, minus the senders that replicas and other tools use.
+        is_pooled: Whether the connection URL points to a session pooler.
     """
 
     version: int
@@ -52,13 +52,13 @@ class PostgresFacts:
 
 @dataclass(frozen=True, slots=True)
 class MongoFacts:
-    """The configuration of a MongoDB server.
+    """The configuration of a MongoDB server, and the privileges that Tiering's user has on it.
 
     Attributes:
-        oplog: why we cannot read its oplog; empty if we can.
-        user: our user's name and authentication database.
-        roles: what backups need and the user lacks, each a role and its database.
-        unwritable: the configured databases on which the user lacks the rights of `readWrite`.
+        oplog: Why the oplog cannot be read. Empty if it can.
+        user: The user's name and authentication database.
+        roles: The missing roles that backups need, as (role, database) pairs.
+        unwritable: The configured databases on which the user lacks the rights of `readWrite`.
     """
 
     version: str

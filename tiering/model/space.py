@@ -1,4 +1,4 @@
-"""Disk space: what moves may use, what they are estimated to cost, and what they have saved."""
+"""Data classes for the disk space that moving rows may use, is estimated to need, and has freed."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ from dataclasses import dataclass
 from tiering.model.text import format_bytes
 
 OPLOG_ENTRY_BYTES = 120
-"""What MongoDB logs for inserting or deleting a document, besides the document: its `_id`, the collection's name and
-UUID, and a hash in our journal."""
+"""The estimated overhead in MongoDB's oplog for inserting or deleting one document.
+
+It covers the `_id`, the collection's name and UUID, and a hash in Tiering's journal.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class SpaceBudget:
-    """Limits on the disk space and WAL that the moves of all datasets may use together. None is no limit.
+    """Limits on the disk space and WAL that the moves of all datasets may use together. None means no limit.
 
     Attributes:
-        disk_bytes: for the copies that moves add to the databases.
-        wal_bytes: for the WAL or oplog that an archive or replica has yet to receive. The default is half of the
-            `max_slot_wal_keep_size` that `tiering doctor` recommends, so that a backlog breaks no slot.
+        disk_bytes: The limit for the extra copies of rows that moves create in the databases.
+        wal_bytes: The limit for WAL or oplog that an archive or replica has not received yet. The default is half of
+            the `max_slot_wal_keep_size` that `tiering doctor` recommends, so that no replication slot is invalidated.
     """
 
     disk_bytes: int | None = None
@@ -27,7 +29,7 @@ class SpaceBudget:
 
 @dataclass(frozen=True, slots=True)
 class SpaceCost:
-    """The bytes that moves add to the databases (until the daily cleanup), the WAL or oplog, and the lake."""
+    """The bytes that moving rows adds to the databases (until the daily cleanup), to the WAL or oplog, and to S3."""
 
     extra_bytes: int = 0
     wal_bytes: int = 0
@@ -61,12 +63,12 @@ class BudgetWait:
 
 @dataclass(frozen=True, slots=True)
 class SpaceUsage:
-    """How much of the database space of a dataset's moved rows is still in use, reusable or released.
+    """What has happened to the database disk space that a dataset's moved rows used to occupy.
 
     Attributes:
-        trash_bytes: in superseded copies, until the sweep.
-        reusable_bytes: free for new rows, but still part of the table's or collection's files. An estimate.
-        returned_bytes: given back to the file system, by dropped partitions or by `tiering shrink`.
+        trash_bytes: The space still used by old copies, which are kept for undo until the cleanup job runs.
+        reusable_bytes: The estimated space that is free for new rows, but still part of the database's files.
+        returned_bytes: The space returned to the file system, by dropping partitions or by `tiering shrink`.
     """
 
     trash_bytes: int = 0
@@ -83,10 +85,10 @@ class ShrinkStep:
     """A rewrite of one table or collection that returns its free space to the file system.
 
     Attributes:
-        store: "hot" or "warm".
+        store: The database, "hot" or "warm".
         method: "pg_repack", "VACUUM FULL" or "compact".
-        lock: what it blocks, in words.
-        needed_bytes: the free disk space that it needs meanwhile, without the WAL.
+        lock: A description of which operations are blocked during the rewrite.
+        needed_bytes: The free disk space that the rewrite needs temporarily, not counting WAL.
     """
 
     store: str

@@ -1,9 +1,10 @@
-"""Compare a person's ID with the `subject` column, which identifies people for erasure, in that column's type.
+"""Normalize a person's ID, so that an erasure can find that person's rows whatever the type of the ID column is.
 
-Each type gives equal values one canonical text, so that every tier and the keyed hashes can compare texts. A collation
-has no such text. There, the server says which of the stored spellings are equal (erasure/identities.py).
+For each column type, equal values are converted to the same canonical text, such as `7` for the integer `007`. That
+text can be compared in every storage tier, and can be hashed. Columns with a special collation have no canonical text,
+so the database server decides which values are equal (see erasure/identities.py).
 
-The accepted spellings are those of https://www.postgresql.org/docs/current/datatype.html.
+The accepted input formats are those of https://www.postgresql.org/docs/current/datatype.html.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ _FRACTION_DIGITS_MAX = 16_383
 
 
 class IdType(StrEnum):
-    """The ID types for which equal values have one canonical text.
+    """The data types that a person's ID can have. Each type has its own rules for normalizing an ID to text.
 
-    The enum values are hashed into the compliance records and must not change.
+    The enum values are hashed into the stored records of erasures, and must not change.
     """
 
     TEXT = "text"
@@ -73,16 +74,18 @@ class TypedId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SubjectColumn:
-    """A column or field by which a person's rows are found.
+    """A column or document field that identifies a person, and is used to find the rows to erase.
 
     Attributes:
-        id_type: for documents, that of their strings. Each other value has its own type.
-        pg_type: the column's type, or a domain's base type.
+        id_type: The type of the IDs. For documents, this applies only to strings, because other values have their own
+            type.
+        pg_type: The column's PostgreSQL type, or the base type of a domain.
         collation: `CITEXT`, the quoted name of a nondeterministic collation, or a collection's collation as JSON.
-        trash_names: the names that it may have in a table from before a migration, the most certain first.
-        lake_names: field id → present name, of all of the dataset's columns.
-        unknown_until: rows before this time may have moved without a value.
-        is_foreign_key: it is a child's foreign key, and a person's IDs are the keys of their parent rows.
+        trash_names: The names that the column may have in old copies from before a migration, most likely first.
+        lake_names: The current name of each of the dataset's columns, by Iceberg field ID.
+        unknown_until: Rows before this time may have been moved without a value in this column.
+        is_foreign_key: Whether the column is a child table's foreign key, which is matched against the person's parent
+            rows.
     """
 
     dataset: Dataset = field(compare=False)
@@ -97,14 +100,18 @@ class SubjectColumn:
 
     @property
     def space(self) -> str:
-        """The namespace in which this column's IDs are compared; see `TypedId`."""
+        """A label for how this column's IDs are compared: by their type, by a collation, or as keys of a parent
+        table.
+        """
         if self.is_foreign_key:
             return PARENT_KEY_PREFIX + self.dataset.name
         return COLLATED_PREFIX + self.collation if self.collation else self.id_type
 
     @property
     def spaces(self) -> tuple[str, ...]:
-        """All ID namespaces that the column's values can belong to. For documents, this includes the BSON types."""
+        """The labels of all ways in which this column's IDs can be compared. For MongoDB, this includes each BSON ID
+        type.
+        """
         return (self.space, *BSON_TYPES) if self.dataset.form is Form.DOCUMENTS else (self.space,)
 
 
@@ -116,7 +123,7 @@ def canonical_text(id_type: IdType, text: str) -> str | None:
 
 
 def derive_ids(name: str) -> frozenset[TypedId]:
-    """Return the canonical form of a person's ID for every type that can parse it."""
+    """Return a person's ID normalized for every column type in which it is valid, such as text, integer or UUID."""
     texts = {id_type: canonical_text(id_type, name) for id_type in _PARSERS}
     ids = {TypedId(id_type, text) for id_type, text in texts.items() if text is not None}
     if uuid := texts[IdType.UUID]:
@@ -144,12 +151,12 @@ def format_number(number: int | float | Decimal) -> str:
 
 
 def format_uuid(data: bytes) -> str:
-    """Write 16 bytes as a UUID."""
+    """Format 16 bytes as a UUID string with hyphens."""
     return "-".join(part.hex() for part in (data[:4], data[4:6], data[6:8], data[8:10], data[10:]))
 
 
 def format_binary(data: bytes) -> str:
-    """Write bytes as PostgreSQL does."""
+    """Format bytes in PostgreSQL's hexadecimal notation for `bytea`."""
     return f"\\x{data.hex()}"
 
 

@@ -1,8 +1,9 @@
-"""The time of a table's row: how the values of a time column relate to the bounds of units.
+"""Convert between the values of a table's time column and the boundaries of the time ranges that Tiering moves.
 
-Units are ranges on the column's own clock, labelled UTC. For `timestamptz` and epoch numbers that clock is UTC. For
-`timestamp` and `date` it is the wall clock of the dataset's `time_zone`, so a row's unit depends on no zone's rules.
-Only instants from outside, such as the present, are converted. time_axis.py has the encodings of the values.
+For `timestamptz` columns and epoch numbers, the boundaries are in UTC. For `timestamp` and `date` columns, they are
+local times in the dataset's `time_zone`, although their datetime objects are labelled UTC. A row's time range therefore
+never depends on time zone rules. Only external times, such as the current time, are converted. The encodings of the
+values are in time_axis.py.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _AXES: dict[TimeFormat, Callable[[Dataset], TimeAxis]] = {
 
 
 def time_axis(dataset: Dataset) -> TimeAxis:
-    """Return the encoding of a dataset's time column. In queries and in the lake, documents have a timestamptz."""
+    """Return the object that converts between times and the values of a dataset's time column.
+
+    MongoDB datasets are treated as having a timestamptz column, as they do in queries and Parquet files.
+    """
     return _AXES[dataset.time_format](dataset) if dataset.form is Form.TABLE else CalendarAxis()
 
 
@@ -45,7 +49,8 @@ def has_wall_clock(dataset: Dataset) -> bool:
 
 
 def on_clock(dataset: Dataset, instant: datetime) -> datetime:
-    """Convert an instant to the dataset's local time, labelled UTC, for comparison with unit bounds.
+    """Convert a time to the dataset's local time, but label it UTC, so that it can be compared with time range
+    boundaries.
 
     A naive time is taken to be local already. If the dataset does not store local times, the instant is unchanged.
     """
@@ -69,5 +74,7 @@ def time_of(dataset: Dataset, value: Any) -> datetime | None:
 
 
 def time_literal(dataset: Dataset, at: datetime) -> str:
-    """Return SQL for exactly this time, which DuckDB or PostgreSQL in UTC can compare with the time column."""
+    """Return a SQL literal for `at` that can be compared with the dataset's time column, in DuckDB or a UTC PostgreSQL
+    session.
+    """
     return time_axis(dataset).literal(at)

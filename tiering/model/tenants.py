@@ -10,16 +10,16 @@ from tiering.model.text import plural
 
 @dataclass
 class TenantIndex:
-    """An index of the units in which each tenant may have rows, so that expiry can skip the other units.
+    """An index of the time ranges in which each tenant may have rows, so that per-tenant expiry can skip the others.
 
-    If the index is lost, the only cost is a new search.
+    If the index is lost, the data is simply searched again.
 
     Attributes:
-        column: identifies the column or field that was searched.
-        audit_id, reference: the end of the audit trail, and the dataset's clock, at the last run.
-        versions: by their start, the state of the units in which a search found nothing due.
-        ranges: by a tenant's hash, a time range that covers those of these units in which it has rows.
-        unusual_reason: set while an unusual expiry is unfinished, because its remainder alone may look usual.
+        column: Identifies the tenant column or field that was searched.
+        audit_id, reference: The last audit record's ID, and the time from which ages were counted, at the last run.
+        versions: The data version of each time range in which nothing was due to expire, keyed by the range's start.
+        ranges: For each tenant's hash, a period that covers the tenant's rows in those time ranges.
+        unusual_reason: Why an unfinished expiry was flagged as unusual. It is saved because the rest may look normal.
     """
 
     column: str
@@ -32,13 +32,13 @@ class TenantIndex:
 
 @dataclass
 class TenantExpiry:
-    """The result of applying per-tenant retention to a dataset, or of a dry run. Child rows are not counted.
+    """The result of applying per-tenant retention to a dataset, or of a dry run. Rows of child tables are not counted.
 
     Attributes:
-        rows: their number, by unit name.
-        number: identifies the delete for `tiering undo --delete`.
-        searched_units: how many units had to be read.
-        waiting, problems: by unit or lookup, why it was left to a later run, or has failed.
+        rows: The number of expired rows in each time range.
+        number: The number to pass to `tiering undo --delete`.
+        searched_units: The number of time ranges that had to be read.
+        waiting, problems: For each time range or tenant lookup, why it was postponed or why it failed.
     """
 
     dataset: str

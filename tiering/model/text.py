@@ -1,6 +1,6 @@
-"""Format text for output: escape untrusted text (a symbol, a reason, a headline), and write numbers and times.
+"""Format numbers, sizes and times for output, and escape untrusted text for terminals, logs and Markdown.
 
-Escaping leaves the text as it is, except for characters that would have an effect where it is shown.
+Escaping only changes the characters that would have a special effect where the text is shown.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from enum import StrEnum
 from typing import Any
 
 PROGRESS_LOGGER = "tiering.progress"
-"""The only logger whose INFO lines a command prints."""
+"""The name of the logger for progress messages. It is the only logger whose INFO messages the CLI prints."""
 
 _UNSAFE = {"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"}
-"""Unicode categories: control, format, surrogate, private use, unassigned, and line and paragraph separators."""
+"""The Unicode categories that are escaped in output: control, format, surrogate, private, unassigned and separators."""
 
 _JOINERS = "\u200c\u200d"
-"""Format characters that Persian, Indian scripts and emoji need. They do not change the text direction."""
+"""The zero-width joiners, which are not escaped. Some scripts and emoji need them, and they cannot reorder text."""
 
 # Markdown's markup characters, and what its renderers turn into links automatically.
 _MARKUP = re.compile(
@@ -45,7 +45,9 @@ class TimeStyle(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A link in Markdown, which is not escaped again like text. `url` must be percent-encoded."""
+    """A Markdown link, which `str()` renders as `[label](url)` and which is not escaped again. `url` must be
+    percent-encoded.
+    """
 
     label: str
     url: str
@@ -60,7 +62,7 @@ def plural(count: int, noun: str, nouns: str = "") -> str:
 
 
 def abbreviate(names: Sequence[str], count_max: int = 5) -> str:
-    """List the first few names, for a message."""
+    """Join the first `count_max` names with commas, and add an ellipsis if there are more."""
     return ", ".join(names[:count_max]) + (", …" if len(names) > count_max else "")
 
 
@@ -96,7 +98,7 @@ def one_line(text: str) -> str:
 
 
 def lines(text: str) -> str:
-    """Escape like `one_line`, but keep line breaks, for example in a cell of a terminal table."""
+    """Escape terminal control characters and other unsafe characters in text, but keep its line breaks."""
     return "\n".join(map(one_line, text.split("\n")))
 
 

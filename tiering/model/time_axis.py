@@ -1,9 +1,10 @@
-"""How a table's time column encodes times: the interface `TimeAxis`, and its classes for dates and epoch numbers.
+"""Conversions between times and the values of a table's time column, for date types and for epoch numbers.
 
-A new encoding is a subclass, a value of `TimeFormat`, and an entry in table_time.py. key_axes.py has those of keys.
+`TimeAxis` is the interface. To add an encoding, add a subclass, a value of `TimeFormat`, and an entry in table_time.py.
+The subclasses for IDs such as UUIDv7 are in key_axes.py.
 
-Methods whose names end in `_sql` take and return PostgreSQL expressions. They add no braces and no percent signs, so
-their results can be templates. stores/postgres/times.py builds conditions from them.
+Methods whose names end in `_sql` take and return PostgreSQL expressions. They add no braces or percent signs, so their
+results can be used in format strings. stores/postgres/times.py builds conditions from them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 DATED_RANGE = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
-"""The supported range of times. Rows outside it are *undated*: they belong to no unit."""
+"""The supported range of times. Rows with a time outside this range are never moved."""
 
 NUMBER_KINDS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
 _CALENDAR_KINDS = (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE)
@@ -51,7 +52,7 @@ class TimeAxis(ABC):
     """Whether a user's range partition can be moved whole, because all of its rows have a valid time."""
 
     has_marker_bounds: ClassVar[bool] = True
-    """Whether the ledger's SQL function `marker_bound` can produce bounds in this encoding."""
+    """Whether Tiering's SQL function `marker_bound` can convert a time to a value of this column type."""
 
     @property
     def parameters(self) -> dict[str, int]:
@@ -60,27 +61,29 @@ class TimeAxis(ABC):
 
     @property
     def dated_range(self) -> tuple[datetime, datetime]:
-        """The range of times that count as valid in this encoding. Rows outside it belong to no unit."""
+        """The range of times that are valid in this encoding. Rows with a time outside this range are never moved."""
         return DATED_RANGE
 
     @property
     def alphabet(self) -> str:
-        """The characters that a collation must sort by their bytes; none unless the values are text."""
+        """The characters that the column's collation must sort in byte order. Empty unless the column contains text."""
         return ""
 
     @property
     def tick_micros(self) -> int | None:
-        """The microseconds per step of an epoch number, for late_writes.sql; None for other encodings."""
+        """The microseconds in one step of an epoch number, such as 1000 for milliseconds. None for other encodings."""
         return None
 
     @property
     def marker_scale(self) -> int | None:
-        """The steps per second of an epoch number, for the SQL function `marker_bound`; None for other encodings."""
+        """The steps per second of an epoch number, such as 1000 for milliseconds. None for other encodings."""
         return 10**6 // self.tick_micros if self.tick_micros else None
 
     @property
     def rival_formats(self) -> Mapping[TimeFormat, int]:
-        """The other epoch formats that the policy's author may have meant, each with its `tick_micros`."""
+        """The other epoch formats that the user may have meant in the policy file, each with its microseconds per
+        step.
+        """
         return {}
 
     @abstractmethod
@@ -103,18 +106,25 @@ class TimeAxis(ABC):
 
     @abstractmethod
     def parse(self, text: str) -> Any:
-        """Convert PostgreSQL's text to a value. Raises ValueError or ArithmeticError."""
+        """Parse a value of the time column from PostgreSQL's text output. Raise ValueError or ArithmeticError if it is
+        invalid.
+        """
 
     @abstractmethod
     def time_of(self, value: Any) -> datetime | None:
         """Return the time of a value, limited to the years 1 to 9999; None if it is not a time."""
 
     def position_of(self, value: Any) -> datetime | None:
-        """Return the time at which a bound or an operand sorts, even if a row with that value would be undated."""
+        """Return the time that corresponds to a value's sort position, even if the value is not a valid time for a row.
+
+        This is used for partition bounds and for the operands of comparisons.
+        """
         return self.time_of(value)
 
     def well_formed_sql(self, value: str) -> str:
-        """Return a SQL condition that excludes malformed values which sort into `dated_range`; "" if none can."""
+        """Return a SQL condition that rejects malformed values which sort among the valid ones, or "" if none is
+        needed.
+        """
         return ""
 
     def day_of(self, text: str) -> str:
@@ -127,19 +137,25 @@ class TimeAxis(ABC):
 
     @abstractmethod
     def arrow_times(self, values: pa.Array) -> pa.Array:
-        """Return the times of a lake file's values, in microseconds and UTC."""
+        """Convert an Arrow array of time column values from a Parquet file to UTC timestamps with microsecond
+        precision.
+        """
 
     @abstractmethod
     def timestamptz_sql(self, value: str, is_dated: str) -> str:
         """Return SQL that converts a value to timestamptz in a UTC session. It may be NULL if `is_dated` is false."""
 
     def trigger_time_sql(self, value: str, is_dated: str, kind: Kind) -> str:
-        """Like `timestamptz_sql`, in a session with any time zone."""
+        """Return SQL that converts a column value to timestamptz regardless of the session's time zone, for use in
+        triggers.
+        """
         return self.timestamptz_sql(value, is_dated)
 
     @abstractmethod
     def micros_sql(self, value: str) -> str:
-        """Convert a value to microseconds since 1970, rounded down; NULL if it is far out of range."""
+        """Return SQL that converts a column value to microseconds since 1970, rounded down, or to NULL if far out of
+        range.
+        """
 
     # -- from times to values -----------------------------------------------------------------------------------
 
@@ -148,16 +164,21 @@ class TimeAxis(ABC):
         """Encode a time as a partition bound, rounding up. The result is a number or untyped text."""
 
     def bound_pattern(self, at: datetime) -> str:
-        """Return PostgreSQL's regular expression that finds a `bound` in the definition of a constraint."""
+        """Return a PostgreSQL regex that finds the partition bound for the time `at` in the text of a constraint."""
         return rf"\m{self.bound(at)}\M"
 
     def bound_sql(self, at: str) -> str:
-        """Convert a timestamptz to a `bound` that can be cast to the column's type, in the ledger's database."""
+        """Return SQL that converts a timestamptz expression to a partition bound for the time column.
+
+        The SQL may use functions that only exist in Tiering's metadata database.
+        """
         return f"tiering.marker_bound({at}, {self.marker_scale or 'NULL'})"
 
     @abstractmethod
     def literal(self, at: datetime) -> str:
-        """Return SQL for exactly this time, which DuckDB or PostgreSQL in UTC can compare with the column."""
+        """Return a SQL literal for `at` that can be compared with the time column, in DuckDB or a UTC PostgreSQL
+        session.
+        """
 
     def range_sql(self, column: str, begin: datetime, end: datetime) -> str:
         """Return the exact SQL condition for `[begin, end)`, valid in PostgreSQL and DuckDB.
@@ -168,21 +189,29 @@ class TimeAxis(ABC):
 
     @abstractmethod
     def between_parameters_sql(self, column: str, pg_type: str, end: datetime | None = None) -> str:
-        """Return the condition that a column is in `[$1, $2)`, two timestamptz, in any session. `end` is $2."""
+        """Return a SQL condition that the column lies in `[$1, $2)`, where both parameters are timestamptz values.
+
+        The condition works in any session time zone. `end` is the value that will be passed as `$2`.
+        """
 
     def checkpoint_bounds(self, unit: Unit) -> tuple[int | str, int | str] | None:
-        """Return a unit's bounds as Great Expectations takes them; None if it cannot compare the values exactly."""
+        """Return the start and end of a time range as arguments for a Great Expectations check.
+
+        Return None if Great Expectations cannot compare values of this type exactly.
+        """
         return self.bound(unit.begin), self.bound(unit.end)
 
     # -- the filters that a query pushes down -------------------------------------------------------------------
 
     def filter_value(self, at: datetime) -> Any:
-        """Encode a time as the operand of a `TimeFilter`."""
+        """Convert a time to a value that a query filter can compare with the time column."""
         return self.bound(at)
 
     @abstractmethod
     def range_filters(self, begin: datetime, end: datetime) -> list[TimeFilter]:
-        """Return filters that match every row in `[begin, end)` and no row of the unit that starts at `end`."""
+        """Return filters on the time column that match every row in `[begin, end)`, and no row of the following time
+        range.
+        """
 
     def operand_sql(self, operand: str) -> str:
         """Return SQL that converts the operand of a time comparison to the form that `comparison_filters` expects."""
@@ -194,7 +223,7 @@ class TimeAxis(ABC):
 
 
 class CalendarAxis(TimeAxis):
-    """The time axis for columns of type timestamptz, timestamp or date."""
+    """Converts between times and the values of a timestamptz, timestamp or date column."""
 
     is_native = True
 
@@ -298,7 +327,7 @@ class CalendarAxis(TimeAxis):
 
 @dataclass(frozen=True)
 class EpochAxis(TimeAxis):
-    """The time axis for columns that count seconds, milliseconds or microseconds since 1970."""
+    """Converts between times and column values that count seconds, milliseconds or microseconds since 1970."""
 
     format: TimeFormat
 
@@ -374,7 +403,7 @@ class EpochAxis(TimeAxis):
 
 
 def describe_type(column: Column) -> str:
-    """Return the beginning of a message about a column's type."""
+    """Return the text "<column> has the type <type>", for use in an error message."""
     return f"{column.name} has the type {column.pg_type}"
 
 

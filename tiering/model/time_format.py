@@ -1,4 +1,4 @@
-"""The values of the dataset key `time_format`."""
+"""The allowed values of a dataset's `time_format` setting in the policy file."""
 
 from __future__ import annotations
 
@@ -21,5 +21,5 @@ class TimeFormat(StrEnum):
 
     @property
     def is_key(self) -> bool:
-        """Whether the time is the leading part of a table's key (key_axes.py)."""
+        """Whether the time is embedded at the start of an ID, as in a UUIDv7, ULID or snowflake ID."""
         return self in (TimeFormat.UUID7, TimeFormat.ULID, TimeFormat.ULID_LOWERCASE, TimeFormat.SNOWFLAKE)

@@ -30,7 +30,7 @@ class TimeSettings:
 
     @property
     def prints_like_tiering(self) -> bool:
-        """Whether every date and time has the same text as in Tiering's own sessions and files."""
+        """Whether these settings print dates and times as Tiering itself does: in UTC and in ISO format."""
         return self.is_utc and self.prints_iso
 
     @property
@@ -40,7 +40,7 @@ class TimeSettings:
 
 
 TIERING_TIMES = TimeSettings("UTC", "ISO, YMD")
-"""The settings of Tiering's own statements and formats. Releases up to 0.7 also used them for a user's SQL."""
+"""The time zone and date style of Tiering's own SQL and files. Releases up to 0.7 also used them for a user's SQL."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +55,12 @@ class SqlSettings:
 
     @property
     def has_other_zone(self) -> bool:
-        """Whether psql would read the SQL in another time zone."""
+        """Whether Tiering evaluates a user's SQL in a different time zone than the database's default."""
         return self.used.time_zone != self.database.time_zone and not (self.used.is_utc and self.database.is_utc)
 
     @property
     def has_other_style(self) -> bool:
-        """Whether psql would read or print dates in another style."""
+        """Whether Tiering evaluates a user's SQL with a different `DateStyle` than the database's default."""
         return self.used.date_style != self.database.date_style
 
     @property
@@ -73,4 +73,4 @@ class SqlSettings:
 
 
 TIERING_SQL = SqlSettings(TIERING_TIMES, TIERING_TIMES)
-"""The settings for a statement that Tiering has written itself."""
+"""The time zone and date style for SQL that Tiering generates itself, as opposed to SQL from a user."""

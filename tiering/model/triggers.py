@@ -12,7 +12,7 @@ _SETS_ONLY_A_TIME = re.compile(
 
 
 def find_stamped_column(source: str) -> str:
-    """Return the column that a PL/pgSQL body sets to the current time; empty if it does anything else."""
+    """Return the column that a PL/pgSQL trigger function sets to the current time, or "" if it does anything else."""
     match = _SETS_ONLY_A_TIME.fullmatch(source)
     if match is None:
         return ""

@@ -8,7 +8,9 @@ from enum import StrEnum
 
 
 class WorkKind(StrEnum):
-    """The operations that change a dataset unit by unit, and that no scheduled run completes."""
+    """The operations that change a dataset one time range at a time, and that the user must resume if they are
+    interrupted.
+    """
 
     UPDATE = "update"
     UNDO_UPDATE = "undo"
@@ -20,14 +22,14 @@ class WorkKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class UnfinishedWork:
-    """An operation that has begun and not finished.
+    """An operation on a dataset, such as an update or a delete, that has started but not finished.
 
     Attributes:
-        dataset: the one that its command names; for an erasure, one that has a subject.
-        number: that of the update, delete, conversion or erasure; 0 for an untier.
-        is_running: a process is working on it. Otherwise it was killed or cancelled, or has failed.
-        digest: identifies the condition of a delete.
-        begin, end: the days that an untier covers; None if it has no such bound.
+        dataset: The dataset that the command named. For an erasure, this is a dataset that contains personal data.
+        number: The ID of the update, delete, conversion or erasure. It is 0 for `tiering untier`.
+        is_running: Whether a process is still working on it. If not, it was killed or cancelled, or has failed.
+        digest: A hash that identifies the condition of a delete.
+        begin, end: The date range of `tiering untier`. None means unbounded.
     """
 
     kind: WorkKind
@@ -40,7 +42,7 @@ class UnfinishedWork:
 
     @property
     def cause(self) -> str:
-        """What has stopped, and what that means for the rows."""
+        """A message that says which operation was interrupted, and what state the rows may be in."""
         name = self.dataset
         number = self.number
         return {
@@ -54,7 +56,9 @@ class UnfinishedWork:
 
     @property
     def remedy(self) -> str:
-        """How to finish the work, or to abandon it where that is possible."""
+        """A message that tells the user how to finish the interrupted operation, or how to abandon it if that is
+        possible.
+        """
         bounds = ""
         if self.begin:
             bounds += f" --from {self.begin}"

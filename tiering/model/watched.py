@@ -1,4 +1,4 @@
-"""Data model of monitoring: time series, and the values collected from a store in one poll."""
+"""Data classes for monitoring: time series, and the metrics that are collected from a server in one poll."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from datetime import datetime
 
 @dataclass(frozen=True, slots=True, order=True)
 class Series:
-    """Identifies a time series.
+    """Identifies a time series of monitoring data by its metric and its label.
 
     Attributes:
-        name: a metric of `monitor/plan/metrics.py`.
-        of: its label: a store, a disk or a request path; empty for a global metric.
+        name: The name of a metric that is defined in `monitor/plan/metrics.py`.
+        of: What is measured, such as a database, a disk or a request path. Empty for a global metric.
     """
 
     name: str
@@ -22,7 +22,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class MissingRight:
-    """A metric that the monitor's login is not permitted to read from a store, and how to grant access."""
+    """A metric that the monitor's database user is not permitted to read, and how to grant the permission."""
 
     store: str
     metric: str
@@ -37,8 +37,9 @@ class ServerStart:
     """A server's start time, as reported by the server itself.
 
     Attributes:
-        read_at: when it said so.
-        statistics_reset_at: PostgreSQL keeps its statistics across a clean restart, and resets them after a crash.
+        read_at: When the server was asked.
+        statistics_reset_at: When PostgreSQL last reset its statistics, which it does after a crash but not after a
+            clean restart.
     """
 
     started_at: datetime
@@ -48,14 +49,14 @@ class ServerStart:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The metrics collected from one store in one poll.
+    """The metrics that were collected from one database or service in one poll.
 
     Attributes:
-        values: gauges.
-        counts: counters since the server started; the monitor shows their rate per second.
-        details: what an alert on a series says instead of its value.
-        notified: the series whose current problem has been sent to the channels already, by a flow.
-        starts: when the server started, under its name.
+        values: The current values of gauges.
+        counts: Counters since the server started. The monitor shows their rate per second.
+        details: For some series, the text that an alert shows instead of the value.
+        notified: The series whose current problem a flow has already sent a notification about.
+        starts: The start time of each server, by server name.
     """
 
     values: Mapping[Series, float] = field(default_factory=dict)
