@@ -1,29 +1,41 @@
-"""The data lifecycle: move units between the hot, warm and cold tiers, verify each copy, and expire old data.
+"""Move old rows between the hot, warm and cold tiers, verify each copy, and delete rows whose retention has ended.
 
-The driver of a move is at the top. Read api.py, then steps.py, kinds.py, effects.py and one transition, such as
-tables/warm_to_cold.py. The folders hold the rest by subject:
+The code uses these terms:
 
-- how every operation that changes rows begins and ends: operations/
-- the order of a run, for the flows and `tiering run`: runs/
-- what is due: plan/ (pure) and planning/
-- the transitions: tables/, rows/, documents/, lake/ and retention/, with their checkpoints/
-- superseded copies: sweep/ destroys them, and undo/ brings them back (undo_effects.py)
-- the way back to the hot tier: untier/
-- what moves cost and save on disk: space/
-- other work on cold units: maintenance/ (read_copies.py)
-- what moves rely on: schema/, definitions/, integrity/ and compliance/
+- A *unit* is the rows of one dataset in one time range, such as January's orders. They are moved together.
+- A *move* is one operation on a unit, and a *transition* is a kind of move, such as warm to cold.
+- The *ledger* is the set of PostgreSQL tables in which Tiering records moves and the location of each unit.
+- The *lake* is the cold tier: Parquet files on S3, organized as Iceberg tables.
+- To *seal* a unit is to make its rows read-only, and a *checkpoint* is a data quality check.
+- The *trash* holds old copies of moved rows for undo, until the cleanup job (the *sweep*) deletes them.
 
-A table's unit goes from the warm tier to the lake through:
+To learn how a move works, read api.py, steps.py, kinds.py, effects.py and then tables/warm_to_cold.py.
+The subpackages are:
 
-1. `submit_move` in flows/lifecycle.py, which submits the five tasks of tasks/lifecycle.py;
-2. `run_step` in steps.py, which leases the moves, checks the high-water marks and runs one step;
-3. `kind_of` in kinds.py, which returns the `DatasetKind` of tables, documents or files, with a class per transition;
-4. `TableWarmToCold` in tables/warm_to_cold.py, which implements the steps;
-5. `write_object` and `publish_object` in lake/lake_file.py, which upload the file and record it in the ledger;
-6. `change_files` in tiering/stores/lake/commit.py, which commits to the Iceberg table.
+- operations/: the locks and safety checks that every operation on rows starts with.
+- runs/: the order of work in a Prefect flow run or in `tiering run`.
+- plan/ and planning/: deciding which moves are due. plan/ does no I/O, and planning/ collects its input.
+- tables/, rows/, documents/, lake/ and retention/: the implementation of each kind of move.
+- checkpoints/: the data quality checks.
+- sweep/ and undo/: deleting the old copies, or restoring them.
+- untier/: moving rows back to the hot tier.
+- space/: the disk space that moves need and free.
+- maintenance/: other work on Parquet files, such as compaction.
+- schema/, definitions/, integrity/ and compliance/: table setup, and protection against policy edits, restores and
+  violations of legal holds.
 
-A hot table has one of three layouts (schema/table_layout.py): partitions that tiering manages, the owner's partitions,
-or ordinary rows. Each has its own seal (tables/seal.py). A hypertable's chunks leave by tables/chunk_export.py.
+For example, moving a table's rows from the warm tier to S3 passes through:
+
+1. `submit_move` in flows/lifecycle.py, which submits the five Prefect tasks of tasks/lifecycle.py.
+2. `run_step` in steps.py, which locks the moves, checks that no database was restored, and runs one step.
+3. `kind_of` in kinds.py, which selects the implementation for tables, documents or files.
+4. `TableWarmToCold` in tables/warm_to_cold.py, which implements the steps.
+5. `write_object` and `publish_object` in lake/lake_file.py, which upload the Parquet file and record it.
+6. `change_files` in tiering/stores/lake/commit.py, which commits the file to the Iceberg table.
+
+A hot table may be partitioned by Tiering, partitioned by the application, or not partitioned (see
+schema/table_layout.py). Each layout makes rows read-only in its own way (tables/seal.py). TimescaleDB chunks are
+exported by tables/chunk_export.py.
 """
 
 from lazy_loader import attach_stub

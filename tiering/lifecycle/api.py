@@ -1,7 +1,7 @@
-"""The entry points for moving units: plan the moves that are due, record them, run them and release them.
+"""The main functions for moving rows between storage tiers: plan the due moves, record them and run them.
 
-A move takes the steps `seal → check → copy → verify → commit`; steps.py drives them. No step destroys data: superseded
-copies are left to the sweep (sweep/).
+Each move handles one time range in five steps, which steps.py runs: make the rows read-only, check their quality, copy
+them, verify the copy, and commit. No step destroys data. The cleanup job in sweep/ deletes the old copies later.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tiering.stores.opening import Stores
 
 
 def begin_moves(stores: Stores, plan: Plan) -> list[int]:
-    """Record a plan's moves in the ledger and return their ids. A repeated call returns the same ids."""
+    """Save a plan's moves in Tiering's metadata tables, and return their IDs. Calling it again returns the same IDs."""
     move_ids = stores.ledger.open_moves(plan, stores.policies.version)
     unusual_expiry.review_plan(stores, plan)
     return move_ids
@@ -53,7 +53,7 @@ def run_moves(
 
 
 def run_move(stores: Stores, move_id: int, now: datetime, owner: str) -> Receipt:
-    """Run all remaining steps of one move in this process."""
+    """Run all remaining steps of one move between storage tiers in this process, and return its result."""
     run_moves(stores, [move_id], now, owner)
     return read_receipt(stores, move_id)
 
@@ -61,12 +61,12 @@ def run_move(stores: Stores, move_id: int, now: datetime, owner: str) -> Receipt
 def run_in_groups(
     stores: Stores, moves: Sequence[Move], move_ids: Sequence[int], now: datetime, owner: str
 ) -> Iterator[Receipt | errors.TieringError]:
-    """Run recorded moves in this process, and yield each one's receipt or error, in order.
+    """Run previously recorded moves in this process, and yield the result or the error of each move, in order.
 
-    Small units take their steps together, as in the flows, and so share leases and high-water marks.
+    Small time ranges are processed in groups, as in the Prefect flows, so that they share locks and restore checks.
 
     Raises:
-        NotReconciled: the stores diverge after a restore or failover.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
     """
     remaining_ids = iter(move_ids)
     groups = [list(islice(remaining_ids, len(group))) for group in group_moves(moves, 1)]
@@ -80,14 +80,14 @@ def run_in_groups(
 
 
 def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> int:
-    """Clean up after a dataset's interrupted moves, and return the number of source copies retired.
+    """Clean up after a dataset's interrupted moves, and return the number of leftover source copies that were removed.
 
-    A crash after the commit can leave a move's source behind in another store. Besides retiring such sources, this
-    cancels the moves of killed deletes and the moves that those deletes emptied. Rows that quarantined moves took from
-    an ordinary table are put back.
+    If a move crashes after its commit, the rows can remain in the source database too. This function takes them out of
+    there. It also cancels the moves of killed deletes, and the moves whose rows were all deleted. If a move took rows
+    out of an unpartitioned table and then failed its checks, the rows are put back.
 
     Raises:
-        NotReconciled: the stores diverge after a restore or failover.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
     """
     marks.guard_move(stores, f"moves of {dataset.name}", (), advances=False)
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
@@ -104,7 +104,9 @@ def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, ow
 
 
 def check_conflicts(stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool = False) -> str:
-    """Check for hot documents that conflict with their moved versions. Return a warning, or "".
+    """Look for new MongoDB documents that would overwrite data of a moved document with the same `_id`.
+
+    Return a warning, or "" if there are none.
 
     The check runs only once a day, unless `is_forced` is set or conflicts are already known.
 
@@ -118,12 +120,12 @@ def check_conflicts(stores: Stores, dataset: Dataset, now: datetime, owner: str,
 
 
 def read_receipt(stores: Stores, move_id: int) -> Receipt:
-    """Return the result or the progress of a move."""
+    """Return the current state, row count, sizes and duration of the move with this ID."""
     return _build_receipt(stores.ledger.read_move(move_id))
 
 
 def read_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
-    """Return the receipts of several moves, in the given order."""
+    """Return the current state, row count, sizes and duration of each of these moves, in the given order."""
     return [_build_receipt(record) for record in stores.ledger.read_moves(move_ids)]
 
 
@@ -155,15 +157,18 @@ def read_verdict(stores: Stores, dataset: Dataset, span: TimeRange, now: datetim
 
 
 def release_unit(stores: Stores, unit: Unit, actor: str, force_reason: str = "") -> MoveRecord:
-    """Release a quarantined unit. Its checkpoint runs again, or is overridden if `force_reason` is given."""
+    """Let a time range move again after it was quarantined for failing a data quality check.
+
+    The check runs again, unless `force_reason` is given to override it.
+    """
     return stores.ledger.release(unit.name, unit.dataset, unit.begin, actor, force_reason)
 
 
 def release_all_units(stores: Stores, dataset_name: str, actor: str, force_reason: str = "") -> list[MoveRecord]:
-    """Release every quarantined unit of a dataset.
+    """Let all time ranges of a dataset move again that were quarantined for failing a check.
 
     Raises:
-        NotFound: no unit is quarantined.
+        NotFound: No time range of the dataset is quarantined.
     """
     quarantined_moves = stores.ledger.moves(dataset_name, (State.QUARANTINED,))
     if not quarantined_moves:

@@ -1,7 +1,8 @@
-"""Invalidate the whole cache of the application clients, after a change whose keys are too many or unknown.
+"""Invalidate the entire Redis cache, after a change that affects too many or unknown cache keys.
 
-Cached entries carry the epoch in which they were stored, and every client polls the current one
-(access/stores/cache/trust.py). Sessions have no epoch and stay valid.
+Each cache entry is tagged with a version number (the *epoch*), and every client polls the current number (see
+access/stores/cache/trust.py). Increasing the number invalidates all entries. User sessions have no such tag and stay
+valid.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ if TYPE_CHECKING:
     from tiering.stores.opening import Stores
 
 TRUST_SECONDS = 1.0
-"""How long a client uses the cache after it last read the epoch."""
+"""How long a client may keep using the Redis cache before it must check again whether the cache was invalidated."""
 
 CLIENT_NAME = "tiering-access"
-"""The `application_name` of the connection on which a client polls the epoch."""
+"""The PostgreSQL `application_name` of the connection on which a client polls for cache invalidations."""
 
 
 def invalidate_cache(stores: Stores) -> None:
-    """Start a new cache epoch, and return once every connected client ignores the entries of earlier ones."""
+    """Invalidate all entries in the Redis cache, and wait until every connected client has stopped using them."""
     with stores.warm.transaction("invalidate", "the cache") as connection:
         advance_cache_epoch(connection)
     # Clients are counted after the commit, because a client that connects later reads the new epoch.

@@ -1,4 +1,6 @@
-"""Cancel a move before its commit. The unit's existing copy is kept, and the move is planned again."""
+"""Cancel a move between storage tiers before it commits. The rows stay where they are, and the move is planned
+again.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +27,10 @@ log = logging.getLogger(__name__)
 
 
 def cancel_move(context: MoveContext, connection: Connection, reason: str) -> None:
-    """Cancel a move, in a transaction that holds the move's lease.
+    """Cancel an uncommitted move. `connection` must be a transaction that holds the move's lock.
 
-    Its sealed rows become late rows again, and any object that it uploaded goes to the trash.
+    Rows that the move had set aside will wait to be merged again. Any file that it uploaded is marked for deletion by
+    the cleanup job.
     """
     stores = context.stores
     move = context.record
@@ -47,7 +50,10 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
 
 
 def cancel_outdated_move(context: MoveContext, reason: str) -> MoveRecord:
-    """Cancel a leased move whose source has changed. Recording a `problem` makes the run plan the unit again."""
+    """Cancel a move whose source rows have changed, so that the current run plans the move again.
+
+    The caller must hold the move's lock. `reason` is recorded as the move's `problem`, which triggers the new plan.
+    """
     log.warning("The move %s is starting again, because %s.", context.record, reason)
     details = ChunkExportDetails(outdated_at=context.now)
     with context.commit() as connection:
@@ -61,9 +67,9 @@ def cancel_outdated_move(context: MoveContext, reason: str) -> MoveRecord:
 
 @contextmanager
 def cancel_if_class_is_refused(context: MoveContext) -> Iterator[None]:
-    """Cancel an ARCHIVE move and re-raise if the object store rejects the storage class within the block.
+    """Cancel a change of S3 storage class, and re-raise the error, if S3 rejects the class within the `with` block.
 
-    If the move stayed open, it would block the unit's merges and expiry.
+    Otherwise the unfinished move would block later merges and the expiry of its time range.
     """
     try:
         yield
@@ -78,7 +84,9 @@ def cancel_if_class_is_refused(context: MoveContext) -> Iterator[None]:
 
 
 def find_emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-    """Return the open moves whose sealed table a delete has emptied and trashed, without updating the ledger."""
+    """Return the unfinished hot-to-warm moves that have no rows left to move, because `tiering delete` removed them
+    all.
+    """
     hot_moves = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
     return kind_of(dataset).undo.emptied_moves(stores, dataset, hot_moves) if hot_moves else []
 

@@ -115,11 +115,11 @@ class RewriteEffects(Protocol):
 def correct_stored_copy(
     request: CorrectionRequest, target: UnitSelection, effects: RewriteEffects
 ) -> tuple[MoveContext, int, UnitRecord | None] | None:
-    """Record the correction of one time range, and rewrite its warm or cold copy if it has one.
+    """Start a delete, update or conversion of one time range, and rewrite its warm or cold copy if it has one.
 
     Returns:
-        The correction's move, the number of changed rows, and where the time range is stored now. None if a concurrent
-        move interfered, in which case the caller should select the rows again.
+        The recorded move, the number of changed rows, and where the time range is stored now. None if a concurrent move
+        interfered, in which case the caller should select the rows again.
     """
     stores = request.stores
     dataset = request.dataset
@@ -149,10 +149,11 @@ def correct_stored_copy(
 def _begin_move(
     request: CorrectionRequest, target: UnitSelection, effects: RewriteEffects
 ) -> tuple[MoveContext, UnitRecord | None] | None:
-    """Record the correction as a move. Return it and the current copy, or None if the rows have moved meanwhile.
+    """Record the start of a delete, update or conversion of one time range, as a new move.
 
-    An unfinished move of a warm or cold time range is cancelled, because it was made from the uncorrected rows. If
-    there is no warm or cold copy to rewrite, the new move is committed from the start.
+    Return the move and the range's current copy, or None if the rows have moved meanwhile. An unfinished move of a warm
+    or cold range is cancelled, because it copied the old rows. If there is no warm or cold copy to rewrite, the new
+    move is committed immediately.
     """
     stores = request.stores
     dataset = request.dataset

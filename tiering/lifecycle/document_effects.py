@@ -1,4 +1,4 @@
-"""The implementations of moves, undo and read copies for MongoDB collections. kinds.py imports them lazily."""
+"""The objects that move, undo and temporarily cache the documents of MongoDB datasets. kinds.py imports them lazily."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Data quality checks ("checkpoints"): validate a unit's rows against a Great Expectations suite.
+"""Data quality checks ("checkpoints"), which validate rows against a Great Expectations suite before they are moved.
 
-`plan.py` compiles the common expectations to conditions and aggregates, which `in_sql.py` evaluates in one scan and
-`in_arrow.py` on the batches of a copy. All other expectations run in Great Expectations (`in_gx.py`). `report.py`
-combines both into one validation result. `trial.py` refuses the suites that cannot run.
+`plan.py` translates the common expectations into conditions and aggregates. `in_sql.py` evaluates these in one
+PostgreSQL scan, and `in_arrow.py` evaluates them while rows are being copied. All other expectations run in Great
+Expectations itself (`in_gx.py`). `report.py` combines the results, and `trial.py` rejects suites that cannot run.
 """
 
 from lazy_loader import attach_stub

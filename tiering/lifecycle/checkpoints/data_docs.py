@@ -1,8 +1,7 @@
-"""Render validation results and suites as the sections of Data Docs pages, with Great Expectations' renderers.
+"""Render data quality rules and their results as HTML report pages (Great Expectations' "Data Docs").
 
-The renderers describe each expectation and its result as content blocks, and markup.py writes those as HTML. Each
-expectation is rendered alone, so that one which Great Expectations cannot render does not cost the page. Great
-Expectations is imported on the first call.
+Great Expectations' renderers produce content blocks, which markup.py converts to HTML. Each expectation is rendered
+separately, so that one rendering error does not break the whole page. Great Expectations is imported on first use.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ Json = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class PageSection:
-    """The expectations about one column, or about the table. `title` is text, and `body` is HTML."""
+    """A section of a data quality report, about one column or the whole table. `title` is text, and `body` is HTML."""
 
     title: str
     body: str
@@ -29,7 +28,7 @@ class PageSection:
 
 
 def render_overview(validation: Json) -> str:
-    """Render a result's statistics and the information about its run."""
+    """Render the statistics and run information of a Great Expectations validation result as HTML."""
     gx.ensure_gx_imported()
     from great_expectations.core import ExpectationSuiteValidationResult
     from great_expectations.render.renderer.page_renderer import ValidationResultsPageRenderer
@@ -46,7 +45,7 @@ def render_overview(validation: Json) -> str:
 
 
 def render_results(results: Iterable[Json]) -> list[PageSection]:
-    """Render the results of expectations as a table for each column."""
+    """Render Great Expectations results as HTML, with one table for each checked column."""
     gx.ensure_gx_imported()
     headers = ("Status", "Expectation", "Observed Value")
     sections = []
@@ -58,7 +57,7 @@ def render_results(results: Iterable[Json]) -> list[PageSection]:
 
 
 def render_expectations(expectations: Iterable[Json]) -> list[PageSection]:
-    """Render the expectations of a suite as a list for each column."""
+    """Render the rules of a Great Expectations suite as HTML, with one list for each checked column."""
     gx.ensure_gx_imported()
     sections = []
     for title, group in _group_by_column(expectations, lambda expectation: expectation):
@@ -149,7 +148,7 @@ def _format_as_call(expectation: Json) -> str:
 
 
 def _flatten_value(value: Any) -> Any:
-    """Turn a list or an object into JSON text, which cannot be mistaken for a content block."""
+    """Convert a list or a dict to JSON text, so that the HTML renderer does not mistake it for a content block."""
     return json.dumps(value, ensure_ascii=False) if isinstance(value, Mapping | list) else value
 
 
@@ -168,7 +167,11 @@ def _with_flat_values(outcome: Json) -> dict[str, Any]:
 
 
 def _render_sample_rows(outcome: Json) -> str:
-    """Render the sample rows, or else their keys. The renderers show only the unexpected values."""
+    """Render examples of the rows that failed a data quality check as an HTML table, or only their keys if that is all
+    there is.
+
+    Great Expectations' own renderers show only the failing values.
+    """
     rows = outcome.get("unexpected_rows") or (outcome.get("details") or {}).get("unexpected_rows")
     rows = rows or outcome.get("partial_unexpected_index_list") or ()
     rows = [row for row in rows if isinstance(row, Mapping)]

@@ -1,4 +1,6 @@
-"""Decide where Great Expectations can evaluate an expectation: in PostgreSQL, on pandas batches, or on a whole unit."""
+"""Decide how Great Expectations can evaluate an expectation: in PostgreSQL, or with pandas in batches or all at
+once.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,7 @@ def needs_pandas(expectation: Mapping[str, Any]) -> bool:
 
 
 def is_row_wise(expectation: Mapping[str, Any]) -> bool:
-    """Return whether each row passes or fails by itself, so that the counts of batches can be added."""
+    """Return whether an expectation tests each row independently, so that it can be evaluated in separate batches."""
     ensure_gx_imported()
     from great_expectations.expectations.registry import get_expectation_impl
 

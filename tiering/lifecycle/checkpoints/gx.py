@@ -45,7 +45,7 @@ def gx_version() -> str:
 
 
 def new_context() -> Any:
-    """Build a Data Context in memory, without making it the current one."""
+    """Create an in-memory Great Expectations Data Context, without making it the current context."""
     from great_expectations.data_context.data_context.ephemeral_data_context import EphemeralDataContext
     from great_expectations.data_context.types import base
 
@@ -58,7 +58,9 @@ def new_context() -> Any:
 
 
 def build_expectation(expectation: Mapping[str, Any], **meta: object) -> Any:
-    """Build an `Expectation` from JSON, dropping the result format and error options that the checkpoint sets."""
+    """Build a Great Expectations `Expectation` from JSON, ignoring options such as `result_format` that Tiering sets
+    itself.
+    """
     from great_expectations.expectations.registry import get_expectation_impl
 
     kwargs = {key: value for key, value in expectation.get("kwargs", {}).items() if key not in _RESERVED_KWARGS}
@@ -74,7 +76,7 @@ def run_gx_checkpoint(
     result_format: Json,
     batch_parameters: Json | None = None,
 ) -> list[Json]:
-    """Run a Checkpoint in a Data Context of its own, and return one result per expectation, in the same order.
+    """Run expectations in a new Great Expectations Data Context, and return one result for each, in the same order.
 
     `define_batch` adds a data source to the context's `data_sources` and returns its batch definition. Checkpoints of
     different threads share nothing, so a long query does not delay the others.

@@ -1,7 +1,7 @@
-"""Evaluate compiled expectations on Arrow batches while a unit is being copied, with the same meaning as in SQL.
+"""Evaluate data quality checks on Arrow batches while rows are being copied, with the same results as in SQL.
 
-Documents are validated only here. Table rows on their way to the lake are validated here first, which saves a scan;
-PostgreSQL rescans a unit only if it fails here or cannot be evaluated here.
+MongoDB documents are only validated this way. Table rows that are being written to Parquet are validated this way
+first, which saves a scan. PostgreSQL only scans them again if a check fails or cannot be evaluated in Arrow.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ def can_evaluate(check: CompiledCheck, unique_key: Collection[str]) -> bool:
 
 
 class ArrowValidator:
-    """Runs a unit's data quality checks on Arrow batches, one batch at a time.
+    """Runs the data quality checks for one time range on Arrow batches, one batch at a time.
 
-    The caller must ensure that the key is unique and that the rules in `guaranteed` hold.
+    The validator does not test that the key is unique, or the rules in `guaranteed`. The caller must ensure those.
     """
 
     def __init__(self, checks: UnitChecks, guaranteed: Collection[str] = ()) -> None:
@@ -96,7 +96,9 @@ class ArrowValidator:
         self._seconds = 0.0
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Count the unexpected and missing rows of a batch, and keep the first unexpected ones."""
+        """Run the data quality checks on one more batch of rows. Count failures and NULLs, and keep a few failing
+        rows.
+        """
         started_at = time.perf_counter()
         self.row_count += rows.num_rows
         masks: dict[CompiledCheck, Mask] = {}
@@ -120,7 +122,10 @@ class ArrowValidator:
         self._seconds += time.perf_counter() - started_at
 
     def report(self, stage: str, unreadable: Mapping[str, int] | None = None) -> CheckpointReport:
-        """Build the report, after the last batch. `unreadable` is as in `UnitMeasurements`."""
+        """Build the data quality report after the last batch has been added.
+
+        `unreadable` lists the columns in which no value has the declared type, with the number of such values.
+        """
         started_at = time.perf_counter() - self._seconds
         for check, statistic in self._statistics.items():
             self._counts[check].observed = statistic.value()
@@ -130,7 +135,7 @@ class ArrowValidator:
 
 
 def unexpected_rows(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
-    """Mark the rows that do not meet a condition. `arrays` are the check's columns."""
+    """Return a boolean mask of the rows that fail a data quality check. `arrays` contains the checked columns."""
     array = arrays[0]
     operation = check.operation
     if operation is CheckOperation.NULL:
@@ -155,7 +160,7 @@ def unexpected_rows(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
 
 
 def union_masks(masks: Iterable[Mask]) -> Mask:
-    """Mark the rows that any of the masks marks."""
+    """Combine boolean row masks with OR. Return None if no row is selected."""
     nonempty_masks = [mask for mask in masks if _count_marks(mask)]
     return functools.reduce(pc.or_kleene, nonempty_masks) if nonempty_masks else None
 
@@ -240,7 +245,9 @@ def _unexpected_pairs(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
 
 
 def _as_numbers(array: pa.Array) -> pa.Array:
-    """Return decimals unscaled, times as their ticks, and floating-point numbers as doubles."""
+    """Convert an Arrow array to plain numbers: decimals to unscaled integers, times to integers, and floats to
+    doubles.
+    """
     if pa.types.is_decimal64(array.type) or pa.types.is_timestamp(array.type):
         return array.view(pa.int64())
     if pa.types.is_date(array.type):

@@ -1,7 +1,8 @@
-"""Run Great Expectations itself for the expectations that Tiering cannot compile into its own scan.
+"""Run the data quality checks that Tiering cannot evaluate itself, by calling Great Expectations.
 
-A table's unit is validated in PostgreSQL through SQLAlchemy. Documents, and the few expectations that have no SQL form,
-are validated with pandas: in batches if each row is evaluated by itself, otherwise on whole columns.
+Table rows are validated in PostgreSQL through SQLAlchemy. MongoDB documents, and the few expectations without a SQL
+implementation, are validated with pandas. pandas works in batches if each row can be tested independently, and
+otherwise loads whole columns.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ Expectations = Sequence[Mapping[str, Any]]
 
 BATCH_ROWS = 200_000
 BATCH_BYTES = 32 << 20
-"""The size at which buffered rows are validated. A Checkpoint takes about 50 ms even for a few rows."""
+"""How many bytes of rows are buffered for each call to Great Expectations. Even a small call takes about 50 ms."""
 
 WHOLE_BYTES_MAX = 1 << 30
-"""The memory limit for columns that pandas must load for a whole unit at once."""
+"""The memory limit for data quality checks that need all values of a column in pandas at once."""
 
 SAMPLES_MAX = 5
 ITEMS_MAX = 50
@@ -50,13 +51,14 @@ _KEPT_FIELDS = (
 def validate_relation(
     connection: Connection, relation: sql.Composable, expectations: Expectations, key: Sequence[str]
 ) -> list[Json]:
-    """Validate a relation's rows, and return one result per expectation.
+    """Validate the rows of a PostgreSQL table or subquery with Great Expectations, and return one result per
+    expectation.
 
-    Great Expectations gets a read-only session of its own, so the relation must be committed and not temporary. An
-    expectation that raises an error fails.
+    Great Expectations uses its own read-only session, so the rows must be committed and not in a temporary table. An
+    expectation that raises an error counts as failed.
 
     Raises:
-        TransientError: the server was unavailable, which says nothing about the rows.
+        TransientError: The server was unavailable, so nothing is known about the rows.
     """
     in_pandas = [config for config in expectations if needs_pandas(config)]
     in_sql = [config for config in expectations if not needs_pandas(config)]
@@ -101,7 +103,7 @@ def _validate_in_pandas(
 
 
 class BatchValidator:
-    """Validates a unit that arrives in batches, with pandas.
+    """Validates rows that arrive in batches, using Great Expectations and pandas.
 
     Expectations that depend on the order of rows see them in the order of `key`.
     """
@@ -117,7 +119,7 @@ class BatchValidator:
         self._pending_bytes = self._kept_bytes = 0
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Add a batch of typed rows."""
+        """Add an Arrow batch to the rows that are being validated."""
         if not self._expectations:
             return
         names = self._select_columns([name for name in rows.schema.names if name not in ("_raw", EXACT_COLUMN)], None)
@@ -125,7 +127,7 @@ class BatchValidator:
         self.add_frame(table.to_pandas(integer_object_nulls=True))
 
     def add_frame(self, frame: pandas.DataFrame) -> None:
-        """Add a batch that is already a data frame."""
+        """Add a pandas data frame to the rows that are being validated."""
         if self._row_wise:
             self._pending.append(frame)
             self._pending_bytes += int(frame.memory_usage(deep=True).sum())
@@ -136,7 +138,9 @@ class BatchValidator:
             self._kept_bytes += int(self._kept[-1].memory_usage(deep=True).sum())
 
     def results(self) -> list[Json]:
-        """Return one result per expectation, after the last batch."""
+        """Finish the validation after the last batch of rows, and return one Great Expectations result per
+        expectation.
+        """
         if self._row_wise and (self._pending or not self._totals):
             self._validate_pending()
         row_wise = iter(self._totals)
@@ -181,7 +185,7 @@ def _define_frame(sources: Any) -> Any:
 
 
 def _decode_array(array: pa.Array) -> pa.Array:
-    """Convert the encodings of internal batches to types that pandas compares by value."""
+    """Convert a dictionary-encoded or decimal Arrow array to a type that pandas compares by value."""
     if pa.types.is_dictionary(array.type):
         return decode_dictionary(array)
     if pa.types.is_decimal(array.type):
@@ -190,7 +194,10 @@ def _decode_array(array: pa.Array) -> pa.Array:
 
 
 def _with_sample_keys(result: Json, keys: pandas.DataFrame) -> Json:
-    """Replace the positions of the sample rows by their keys. GX would look up the key of every unexpected row."""
+    """Replace the positions of the failing sample rows in a validation result with the keys of those rows.
+
+    If Great Expectations did this itself, it would look up the key of every failing row.
+    """
     positions = result["result"].get("partial_unexpected_index_list")
     if not positions or keys.columns.empty:
         return result
@@ -226,7 +233,7 @@ def _combine_results(total: Json, batch: Json) -> Json:
 
 
 def _trim_result(outcome: Json) -> Json:
-    """Keep a result's counts and a few short samples, and reduce its errors to one message without a traceback."""
+    """Shrink a Great Expectations result to its counts, a few short samples, and at most one error message."""
     info = outcome.get("exception_info") or {}
     infos = [info] if "raised_exception" in info else [value for value in info.values() if isinstance(value, dict)]
     if messages := [str(entry.get("exception_message")) for entry in infos if entry.get("raised_exception")]:

@@ -1,7 +1,8 @@
-"""Evaluate compiled expectations in PostgreSQL.
+"""Evaluate data quality checks as SQL in PostgreSQL.
 
-A valid unit is scanned once. The conditions that no row may break are counted as one disjunction, and separately only
-if that count is not zero. Values are literals, because with parameters psycopg2 would take a % in a name for one.
+Valid rows are scanned only once: one combined condition counts the rows that break any rule. The rules are only counted
+separately if that count is not zero. Values are inlined as literals, because with parameters psycopg2 would treat a %
+in a name as a placeholder.
 """
 
 from __future__ import annotations
@@ -75,17 +76,17 @@ def run_checkpoint(
     *,
     is_late: bool = False,
 ) -> CheckpointReport:
-    """Run a unit's data quality checks in PostgreSQL, and return the report.
+    """Run the data quality checks for one time range in PostgreSQL, and return the report.
 
-    The relation is scanned piece by piece. Only the checks that Great Expectations evaluates need all of it at once.
-
-    An expectation on a column that the relation lacks fails. `has_unique_key` means that a valid unique index on this
-    relation guarantees the key; otherwise duplicates are found with GROUP BY. `is_late` is as in `plan_checks`.
+    The rows are scanned in parts, except for the checks that Great Expectations evaluates. A check on a missing column
+    fails. `has_unique_key` says that a valid unique index guarantees the key, so no GROUP BY is needed to find
+    duplicates. `is_late` says that the rows are only late additions to a moved range, so whole-range statistics are not
+    checked.
 
     Raises:
-        PolicyError: the dataset's suite cannot be read.
-        CommitConflict: the table changed meanwhile.
-        TieringError: the driver's error.
+        PolicyError: The dataset's data quality rules cannot be read.
+        CommitConflict: The table changed during the check.
+        TieringError: The database driver reported an error.
     """
     started_at = time.perf_counter()
     checks = plan_checks(dataset, load_suite(dataset), unit, columns, row_count_before, is_late=is_late)
@@ -108,9 +109,9 @@ def run_checkpoint(
 
 
 def _scan_or_delegate(split: SplitRelation, checks: UnitChecks) -> tuple[UnitChecks, UnitMeasurements]:
-    """Scan the unit, and return the checks as they were finally divided, with the measurements.
+    """Run the data quality checks that can be evaluated in SQL, and return the updated checks and the measurements.
 
-    If a sum overflows, all sums and means are handed to Great Expectations, which fails only the affected expectation.
+    If a sum overflows, all sums and means are left to Great Expectations, which fails only the affected expectation.
     """
     sums = [check for check in checks.compiled if check.operation in (CheckOperation.MEAN, CheckOperation.SUM)]
     if sums:
@@ -174,7 +175,9 @@ def _combine_pieces(checks: UnitChecks, pieces: Sequence[Mapping[object, Any]]) 
 
 
 def _combine_statistic(check: CompiledCheck, pieces: Sequence[Mapping[object, Any]]) -> Any:
-    """Compute a column's minimum, maximum, mean or sum from those of the pieces; None if it has no value."""
+    """Combine a column's minimum, maximum, mean or sum from several partial scans. Return None if there are no
+    values.
+    """
     pieces = [values for values in pieces if values.get(("present", check))]
     statistics = [values["observed", check] for values in pieces]
     if len(statistics) < 2:
@@ -191,10 +194,10 @@ def _combine_statistic(check: CompiledCheck, pieces: Sequence[Mapping[object, An
 
 
 def _any_unexpected(checks: Sequence[CompiledCheck]) -> sql.Composable:
-    """Build the condition for a row that breaks any of the checks, without the comparisons that others imply.
+    """Build one SQL condition for the rows that fail any of the checks, leaving out redundant comparisons.
 
-    If a ≥ b is checked, a lower bound of b is one of a, and an upper bound of a is one of b, unless a value is NULL.
-    For price bars, this saves six of fifteen numeric comparisons, which more than pays for counting the NULLs.
+    For example, if `a >= b` and `b >= 0` are checked, then `a >= 0` only needs testing where `b` is NULL. For price
+    bars, this saves six of fifteen numeric comparisons, which outweighs the extra NULL tests.
     """
     ranges = [check for check in checks if check.operation is CheckOperation.BETWEEN]
     bounds = {(check.columns[0], *bound): replace(check, bounds=(bound,)) for check in ranges for bound in check.bounds}
@@ -308,7 +311,10 @@ def _bound_literal(bound: Any, column: Column) -> sql.Composable:
 
 
 def _find_duplicates(split: SplitRelation, checks: UnitChecks, check: CompiledCheck) -> tuple[int, int, Samples]:
-    """Return the unit's number of duplicate rows, the number of duplicated values, and a few sample rows."""
+    """Search for rows that violate a uniqueness check.
+
+    Return the number of such rows, the number of distinct duplicated values, and a few sample rows.
+    """
     sample_columns = checks.sample_columns(check)
     samples: Samples = []
 
@@ -350,7 +356,9 @@ def _collect_samples(split: SplitRelation, check: CompiledCheck, columns: Sequen
 def _fetch_samples(
     connection: Connection, relation: sql.Composable, check: CompiledCheck, columns: Sequence[Column]
 ) -> Samples:
-    """Fetch a few unexpected rows. Values are cast to text, because not all of them convert to Python."""
+    """Fetch a few rows that fail a data quality check. Values are returned as text, because Python cannot represent
+    all.
+    """
     column_names = [column.name for column in columns]
     if check.operation is CheckOperation.UNIQUE:
         template = """(SELECT DISTINCT ON ({tested}) * FROM (

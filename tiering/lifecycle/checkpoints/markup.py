@@ -1,7 +1,8 @@
-"""Write the content blocks of Great Expectations' renderers as HTML.
+"""Convert the content blocks that Great Expectations' renderers produce to HTML.
 
-This takes the place of its Jinja templates, which load scripts from other hosts and pass some text unescaped. Here
-every string is text, Markdown included. Only the tags in `_TAGS` and class names reach the page; no other attribute.
+This replaces Great Expectations' Jinja templates, which load scripts from other hosts and leave some text unescaped.
+Here every string is escaped, including Markdown. The output contains only the tags in `_TAGS`, and no attribute except
+`class`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ def escape_text(value: object) -> str:
 
 
 def render_block(block: Any) -> str:
-    """Return the HTML of a content block in its JSON form, of a list of them, or of a plain value."""
+    """Convert a Great Expectations content block (as JSON), a list of such blocks, or a plain value to HTML."""
     if isinstance(block, list):
         return "".join(map(render_block, block))
     kind = block.get("content_block_type") if isinstance(block, Mapping) else None
@@ -48,7 +49,7 @@ def render_block(block: Any) -> str:
 
 
 def render_table(headers: Iterable[Any], rows: Iterable[Iterable[str]], classes: str = "") -> str:
-    """Return a table. The cells of `rows` are HTML already."""
+    """Build an HTML table. The cells of `rows` must already be HTML."""
     head = "".join(f"<th>{render_block(cell)}</th>" for cell in headers)
     body = "".join(map(_render_row, rows))
     parts = f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody>"
@@ -65,7 +66,9 @@ def _render_value(value: object) -> str:
 
 
 def _render_template(template: Mapping[str, Any]) -> str:
-    """Substitute the parameters in one pass, so that a `$name` inside a value stays as it is."""
+    """Render a Great Expectations string template as HTML. A `$name` inside a parameter's value is not substituted
+    again.
+    """
     styling = template.get("styling") or {}
     parameters = template.get("params") or {}
 

@@ -1,7 +1,7 @@
-"""Compile expectations to checks that one scan can evaluate, and compute their results from the scan's counts.
+"""Translate Great Expectations rules into checks that one table scan can evaluate, and compute their results.
 
-A check means what its expectation means to Great Expectations on PostgreSQL: a NULL is missing, and NaN is greater than
-every number. An expectation is not compiled if an argument or a column type leaves any doubt about that.
+A translated ("compiled") check behaves like Great Expectations on PostgreSQL: NULL counts as missing, and NaN is
+greater than every number. If an argument or a column type makes that uncertain, the expectation is not translated.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d{1,6})?)?(Z|[+-
 
 
 class CheckOperation(StrEnum):
-    """What a check computes."""
+    """The kinds of data quality check that Tiering can evaluate itself, without calling Great Expectations."""
 
     BETWEEN = "between"
     LENGTH = "length"
@@ -78,7 +78,9 @@ COMPILED_TYPES: dict[str, tuple[CheckOperation, Mapping[str, Any]]] = {
     "expect_table_row_count_to_equal": (CheckOperation.ROW_COUNT, {}),
     "expect_column_to_exist": (CheckOperation.EXISTS, {}),
 }
-"""The compiled expectation types, each with its operation and the fields of `CompiledCheck` that the type implies."""
+"""The expectation types that Tiering can evaluate itself, each with its operation and any fixed `CompiledCheck`
+fields.
+"""
 
 
 class NullHandling(StrEnum):
@@ -101,7 +103,7 @@ _LIST_MISSING = {
 }
 
 Bounds = tuple[tuple[str, Any], ...]
-"""Pairs of a comparison that must hold, such as ">=", and a number or a time in UTC."""
+"""The limits of a range check, as (operator, value) pairs such as `(">=", 0)`. Times are in UTC."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -130,7 +132,9 @@ class CompiledCheck:
 
 @dataclass(slots=True)
 class CheckCounts:
-    """The measurements of one check. `samples` are unexpected rows, with their values as text."""
+    """The counts that one data quality check has collected. `samples` contains failing rows, with their values as
+    text.
+    """
 
     unexpected: int = 0
     missing: int = 0
@@ -140,10 +144,11 @@ class CheckCounts:
 
 @dataclass(frozen=True, slots=True)
 class UnitChecks:
-    """All expectations for one unit, divided by how they are evaluated.
+    """The data quality checks for one time range, divided into those that Tiering and that Great Expectations
+    evaluates.
 
     Attributes:
-        missing: the expectations that name columns which the unit lacks, with those names.
+        missing: The expectations that refer to columns which the rows do not have, with the names of those columns.
     """
 
     dataset: Dataset
@@ -157,7 +162,10 @@ class UnitChecks:
     missing: Mapping[Expectation, Sequence[str]]
 
     def joint_rules(self) -> dict[str, list[CompiledCheck]]:
-        """Return the rules that consist of several conditions on each row. A row that breaks two is counted once."""
+        """Return the data quality rules that consist of several per-row checks, by name.
+
+        A row that fails several checks of the same rule counts as one violation.
+        """
         checks = {check.expectation: check for check in self.compiled if check.is_per_row and check.mostly == 1}
         other_rules = {expectation.rule for expectation in self.expectations if expectation not in checks}
         rules: dict[str, list[CompiledCheck]] = {}
@@ -166,7 +174,9 @@ class UnitChecks:
         return {rule: members for rule, members in rules.items() if len(members) > 1 and rule not in other_rules}
 
     def sample_columns(self, check: CompiledCheck) -> list[Column]:
-        """Return the columns to show in sample rows: the first columns, the key, the subject and the tested columns."""
+        """Return the columns to show for a failing row: the first few, the key, the person ID and the checked
+        columns.
+        """
         needed_names = {*self.dataset.key, self.dataset.subject, *check.expectation.columns}
         return [
             column
@@ -185,9 +195,10 @@ def plan_checks(
     is_late: bool = False,
     accepts: Callable[[CompiledCheck], bool] = lambda check: True,
 ) -> UnitChecks:
-    """Compile a unit's expectations into checks. Any that `accepts` rejects are left to Great Expectations.
+    """Decide which expectations Tiering evaluates itself for one time range, and which are left to Great Expectations.
 
-    `is_late` means that the rows are the late rows of a unit, so the suite's statistics do not apply to them.
+    Checks that `accepts` rejects are left to Great Expectations. `is_late` says that the rows are only late additions
+    to a moved range, so expectations about the whole range are skipped.
     """
     suite_expectations = (
         expectation for expectation in suite.expectations if not (is_late and expectation.describes_whole_unit)
@@ -209,7 +220,7 @@ def plan_checks(
 
 
 def missing_columns(expectation: Expectation, columns: Mapping[str, Column]) -> list[str]:
-    """Return the columns that an expectation needs but the unit lacks.
+    """Return the columns that an expectation needs but that are not in `columns`.
 
     A non-critical `expect_column_to_exist` needs no columns, because it only asks whether the column exists.
     """
@@ -222,7 +233,9 @@ def missing_columns(expectation: Expectation, columns: Mapping[str, Column]) -> 
 
 
 class _NotCompiled(Exception):
-    """Signals that an expectation cannot be compiled. Great Expectations then runs it, or reports it as invalid."""
+    """Signals that Tiering cannot evaluate an expectation itself, so Great Expectations must run it or report it as
+    invalid.
+    """
 
 
 def _require_compilable(condition: object) -> None:
@@ -233,7 +246,9 @@ def _require_compilable(condition: object) -> None:
 def compile_expectation(
     expectation: Expectation, columns: Mapping[str, Column], key: Sequence[str] = ()
 ) -> CompiledCheck | None:
-    """Compile an expectation into an equivalent check on these columns; None if it cannot be compiled."""
+    """Translate a Great Expectations rule into a check that Tiering can evaluate itself. Return None if that is not
+    possible.
+    """
     if expectation.type not in COMPILED_TYPES:
         return None
     operation, implied_fields = COMPILED_TYPES[expectation.type]
@@ -378,7 +393,9 @@ def _parse_time(value: object) -> datetime:
 
 
 def _parse_value_set(value_set: Any, column: Column) -> tuple[Any, ...]:
-    """Read a value set. A null in it has no effect, because NULLs are missing rather than unexpected."""
+    """Parse the `value_set` argument of an expectation. A null entry is ignored, because NULL values never fail the
+    check.
+    """
     _require_compilable(isinstance(value_set, list))
     values = [value for value in value_set if value is not None]
     types = {type(value) for value in values}
@@ -415,7 +432,9 @@ def integer_range(bounds: Iterable[tuple[str, Any]], scale: int = 0) -> tuple[in
 
 
 def unsigned_columns(suite: Suite, columns: Iterable[Column]) -> frozenset[str]:
-    """Return the columns that have no negative value in a unit that passed this suite."""
+    """Return the numeric columns that cannot contain negative values in rows that have passed this data quality
+    suite.
+    """
     numbers = {column.name: column for column in columns if is_number(column)}
     checks = (
         compile_expectation(expectation, numbers) for expectation in suite.expectations if expectation.is_critical

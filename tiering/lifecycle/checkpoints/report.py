@@ -30,12 +30,12 @@ SAMPLE_TEXT_MAX = 80
 
 
 class CheckpointFailed(Exception):
-    """Aborts a streaming copy whose rows failed validation. The checkpoint's report has the reason."""
+    """Raised to abort a streaming copy when its rows fail a data quality check. The check's report gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class RuleFailure:
-    """A failed rule, with the observed value and up to five sample rows as `column=text`."""
+    """A data quality rule that failed, with the observed value and up to five sample rows as `column=text`."""
 
     expectation: str
     observed: str
@@ -48,14 +48,14 @@ class RuleFailure:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointReport:
-    """The result of one checkpoint, small enough for a task result and an artifact.
+    """The result of the data quality checks for one time range. It is small enough to be stored by Prefect.
 
     Attributes:
-        subject, stage: what was validated and when, for example "market_bars/2024-01-05/g1" and "sealed".
-        metrics: the row count, and the violations of each rule; None where there is no count.
-        warnings: anomalies and failed expectations that do not quarantine the unit.
-        seconds: the time to scan and evaluate.
-        validation: the JSON of an ExpectationSuiteValidationResult for the unit's rows, with bounded sample rows.
+        subject, stage: What was validated and when, for example "market_bars/2024-01-05/g1" and "sealed".
+        metrics: The row count, and the number of violations of each rule (None if they cannot be counted).
+        warnings: Anomalies and failed expectations that do not stop the move.
+        seconds: The time taken to scan and evaluate the rows.
+        validation: Great Expectations' ExpectationSuiteValidationResult as JSON, with a limited number of sample rows.
             None if there were no rows to validate.
     """
 
@@ -70,24 +70,24 @@ class CheckpointReport:
 
     @property
     def passed(self) -> bool:
-        """Whether every critical expectation held."""
+        """Whether the rows passed every critical data quality check."""
         return not self.failures
 
     @property
     def problem(self) -> str:
-        """The failures on one line, for the ledger. Empty if the checkpoint passed."""
+        """A one-line description of the failed data quality checks, or an empty string if none failed."""
         return "; ".join(str(failure) for failure in self.failures)
 
 
 @dataclass(slots=True)
 class UnitMeasurements:
-    """The raw counts and results from checking a unit's rows, from which the report is built.
+    """The raw counts and results from checking the data quality of one time range, from which the report is built.
 
     Attributes:
-        counts: of each compiled expectation.
-        violations: for the rules that have several expectations, the rows that violate any of them.
-        from_gx: the results of the expectations that were not compiled, in their order.
-        unreadable: the columns that have values, but none of the declared type, with the number of those values.
+        counts: The counts for each check that Tiering evaluated itself.
+        violations: For each rule with several expectations, the number of rows that violate any of them.
+        from_gx: The results of the expectations that Great Expectations evaluated, in order.
+        unreadable: The columns in which no value has the declared type, with the number of such values.
     """
 
     row_count: int = 0
@@ -98,7 +98,9 @@ class UnitMeasurements:
 
 
 def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str, started_at: float) -> CheckpointReport:
-    """Build the report of a unit. `started_at` is the `perf_counter` at which its evaluation started."""
+    """Build the data quality report for one time range. `started_at` is the `perf_counter` value when checking
+    began.
+    """
     results = dict(zip(checks.in_gx, measurements.from_gx, strict=True))
     for expectation, missing in checks.missing.items():
         results[expectation] = _build_result(expectation, False, {}, f"column missing: {', '.join(missing)}")
@@ -214,7 +216,7 @@ def _row_text(row: Mapping[str, object]) -> str:
 
 
 def _sample_lists(check: CompiledCheck, samples: Sequence[Mapping[str, str | None]], checks: UnitChecks) -> Json:
-    """Arrange sample rows as Great Expectations does: the values, the values with their keys, and the rows."""
+    """Format failing sample rows for a Great Expectations result: as values, as values with keys, and as whole rows."""
     columns = checks.sample_columns(check)
     columns = [column for column in columns if column.name in samples[0]]  # a large unit's duplicates have fewer
     rows = []
@@ -249,14 +251,14 @@ def _parse_sample_value(text: str | None, column: Column) -> object:
 
 
 def _build_result(expectation: Expectation, success: bool, result: Json, error: str | None = None) -> Json:
-    """Build the JSON of an ExpectationValidationResult by hand, as importing it takes longer than most moves."""
+    """Build the JSON of an ExpectationValidationResult by hand, because importing Great Expectations is slow."""
     info = {"raised_exception": error is not None, "exception_message": error, "exception_traceback": None}
     config = expectation.to_json()
     return {"success": success, "expectation_config": config, "result": result, "meta": {}, "exception_info": info}
 
 
 def _build_validation(checks: UnitChecks, results: Sequence[Json]) -> Json:
-    """Build the JSON of the suite's result. As in Great Expectations, `success` disregards severities."""
+    """Build the JSON result of a whole Great Expectations suite. Any failure, even a warning, makes `success` false."""
     success_count = sum(result["success"] for result in results)
     statistics = {
         "evaluated_expectations": len(results),

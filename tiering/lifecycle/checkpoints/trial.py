@@ -1,4 +1,6 @@
-"""Find errors in a data quality suite that would fail every unit, so lint, `doctor` and moves can reject it."""
+"""Find mistakes in a data quality suite that would make all rows fail, so that the suite is rejected before any
+move.
+"""
 
 from __future__ import annotations
 
@@ -30,15 +32,19 @@ from tiering.stores.postgres.connection import Postgres, execute, map_errors, ty
 
 PROBLEMS_SHOWN = 5
 RETRY_SECONDS = 30
-"""How long a suite's problems are cached. A table that its query needs may have been created since."""
+"""How long the errors found in a data quality suite are cached. They expire because a missing table may be created."""
 
 _TRIAL_TYPES = (*COMPILED_TYPES, "unexpected_rows_expectation")
-"""The expectation types that can be tried on dummy data: an error there implies an error on every unit."""
+"""The expectation types that can be tested on dummy data, because an error there would also occur with any real
+data.
+"""
 _TRIAL_VALUES = {Kind.TEXT: "", Kind.EXACT_TEXT: "", Kind.BOOL: False, Kind.UUID: bytes(16)}
 
 
 def field_columns(dataset: Dataset) -> tuple[Column, ...]:
-    """Return the columns that a suite can check in documents: `_id`, the time and the declared fields."""
+    """Return the columns of a MongoDB dataset that data quality rules can check: `_id`, the time and the declared
+    fields.
+    """
     return tuple(column for column in document_columns(dataset) if column.name != RAW_COLUMN)
 
 
@@ -55,17 +61,19 @@ def lint_suites(policy: PolicyFile) -> Iterator[LintFinding]:
 
 
 def find_table_problems(dataset: Dataset, columns: tuple[Column, ...], server: Postgres) -> list[str]:
-    """Describe the problems of a table's suite that `lint_suites` does not find. Raises PolicyError as `load_suite`."""
+    """List the mistakes in a table's data quality suite that can only be found with the table's columns and a database.
+
+    Raise PolicyError if the suite cannot be read.
+    """
     suite = load_suite(dataset)
     lint_problems = _find_invalid_expectations(suite.expectations, dataset.form) if dataset.suite_file else ()
     return [problem for problem in find_problems(dataset, suite, columns, server) if problem not in lint_problems]
 
 
 def require_runnable_suite(dataset: Dataset, columns: Sequence[Column], server: Postgres) -> None:
-    """Raise if the dataset's suite would fail every unit with these columns. Tables are tried on `server`.
+    """Raise PolicyError if the dataset's data quality suite is unreadable, or cannot run on these columns.
 
-    Raises:
-        PolicyError: the suite cannot be read or cannot run.
+    For a table, the expectations are tried on `server`.
     """
     columns = field_columns(dataset) if dataset.form is Form.DOCUMENTS else tuple(columns)
     if problems := find_problems(dataset, load_suite(dataset), columns, server):
@@ -76,7 +84,7 @@ def require_runnable_suite(dataset: Dataset, columns: Sequence[Column], server: 
 
 
 _problem_cache: dict[tuple[Dataset, tuple[Column, ...]], tuple[Suite, tuple[str, ...], float]] = {}
-"""The last result of `find_problems`, and its time. A trial in Great Expectations costs more than a small move."""
+"""A cache of `find_problems` results and their times, because a trial run can take longer than moving a few rows."""
 
 
 def find_problems(
@@ -114,7 +122,7 @@ def _find_problems(dataset: Dataset, suite: Suite, columns: Sequence[Column], se
 
 
 def _find_invalid_expectations(expectations: Sequence[Expectation], form: Form) -> tuple[str, ...]:
-    """Describe unknown types and bad arguments. Great Expectations notices reversed bounds only when it runs."""
+    """List the expectations that have an unknown type or invalid arguments, including `min_value` above `max_value`."""
     if not expectations:
         return ()
     problems = in_gx.find_problems([expectation.to_json() for expectation in expectations], has_sql=form is Form.TABLE)

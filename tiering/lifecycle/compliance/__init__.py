@@ -1,4 +1,4 @@
-"""Legal holds, the records of erasures, and the audit trail. All of them outlive a restore."""
+"""Legal holds, records of personal data erasures, and the audit trail, all of which must survive a database restore."""
 
 from lazy_loader import attach_stub
 

@@ -19,13 +19,15 @@ FINDINGS_MAX = 10
 """The most breaks in the chain that are reported. Later breaks may be consequences of the first."""
 
 ANCHOR_LOCK_PERIOD = Span(months=12)
-"""The object lock period of an anchor, if the bucket supports object lock."""
+"""How long S3 Object Lock protects a saved hash of the audit trail, if the bucket supports Object Lock."""
 
 
 def anchor_head(stores: Stores, now: datetime) -> chain.ChainAnchor | None:
-    """Save the newest hash of the audit chain in the lake bucket, once. Return None if the chain is empty.
+    """Save the audit trail's newest hash on S3, so that later tampering can be detected. Return None if the trail is
+    empty.
 
-    Also advances the high-water marks. If the bucket is unavailable or the stores diverge, a later run writes it.
+    This also advances the counters that detect restores. If S3 is unavailable or a restore has been detected, a later
+    run saves the hash.
     """
     head = audit.read_chain_head(stores.warm)
     if head is None:
@@ -42,10 +44,11 @@ def anchor_head(stores: Stores, now: datetime) -> chain.ChainAnchor | None:
 
 
 def check_chain(stores: Stores, *, went_back: bool = False) -> list[FsckFinding]:
-    """Verify the audit trail's hash chain against every anchor, and return the findings, earliest break first.
+    """Verify the audit trail's hash chain against the hashes saved on S3, and return the problems, earliest first.
 
-    An anchor that mismatches because of a restore is not a break. It is reported as a divergence until a reconciliation
-    accepts it, and as a note afterwards. `went_back` means that the high-water marks show a restore of the ledger.
+    A mismatch that a database restore caused does not count as tampering. It is reported as an unreconciled restore
+    until `tiering reconcile` accepts it, and as a note afterwards. `went_back` says that the metadata database is known
+    to have been restored.
     """
     valid_anchors = set(anchors.list_anchors(stores.objects))
     abandoned = anchors.find_abandoned(stores, went_back=went_back)

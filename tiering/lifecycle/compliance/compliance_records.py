@@ -1,8 +1,9 @@
-"""Replicate records of legal holds and erasures to the ledger, each region's lake and the backup location.
+"""Keep copies of the records of legal holds and erasures in the metadata database, in S3 and with the backups.
 
-A record is a small write-once object, `compliance/<kind>/<hash of its content>`. In the backup location it is
-encrypted, and the key's id is appended to its name, so that it is written again after the key has changed. A location
-that is unavailable does not stop an operation: it is reported, and the next `synchronize` fills it.
+Each record is a small immutable object named `compliance/<kind>/<hash of its content>`, and is stored in every region.
+The copy with the backups is encrypted. Its name ends with the encryption key's ID, so that it is written again when the
+key changes. If a location is unavailable, the operation continues with a warning, and the next `synchronize` copies the
+record.
 """
 
 from __future__ import annotations
@@ -54,13 +55,16 @@ _ADAPTERS: dict[str, TypeAdapter[Any]] = {
 
 @dataclass
 class _RecordLocation:
-    """An object store that holds compliance records. After a failure, `problem` is set and writes are skipped."""
+    """A bucket or directory that holds records of legal holds and erasures.
+
+    After a failure, `problem` is set and further writes are skipped.
+    """
 
     name: str
     objects: ObjectStore
     keys: Keyring | None = None
     store: str = ""
-    """The store's name in ownership checks; empty for another region's mirror."""
+    """The name used to check which database owns this bucket. Empty for a bucket in another region."""
     listed: dict[str, list[str]] = field(default_factory=dict)
     problem: str = ""
 
@@ -96,11 +100,13 @@ class _RecordLocation:
 
 
 def add_compliance_records(stores: Stores, records: Sequence[Record], *, requires_lake: bool = False) -> list[str]:
-    """Write records to every location, and last to the ledger. Return a sentence for each location that failed.
+    """Write records of legal holds or erasures to S3 and the backup location, and then to the metadata database.
+
+    Return a warning for each location that could not be written.
 
     Raises:
-        BadArgument: a record contains text that cannot be stored.
-        StoreUnavailable: `requires_lake` is set and the lake bucket cannot be written.
+        BadArgument: A record contains text that cannot be stored.
+        StoreUnavailable: `requires_lake` is set, and the cold tier's bucket cannot be written.
     """
     bodies = dict(_encode_record(record, stores.ownership.installation_id()) for record in records)
     if not bodies:
@@ -115,11 +121,13 @@ def add_compliance_records(stores: Stores, records: Sequence[Record], *, require
 
 
 def synchronize(stores: Stores, kind: str = "", *, required_for: str = "") -> list[str]:
-    """Copy every record, or those of one kind, to each location that lacks it. Return a sentence for each failure.
+    """Copy the records of legal holds and erasures to every location that lacks them, and return a warning per failure.
+
+    If `kind` is given, only records of that kind are copied.
 
     Raises:
-        StoreUnavailable: `required_for` names an operation, and the lake bucket cannot be listed, or no location has a
-            readable copy of a record that the ledger lacks.
+        StoreUnavailable: The operation `required_for` needs all records, but the cold tier's bucket cannot be listed,
+            or a record that the metadata database lacks is unreadable everywhere.
     """
     locations, problems = _open_locations(stores)
     _run_on_locations(locations, lambda location: location.scan(kind))
@@ -150,9 +158,9 @@ def synchronize(stores: Stores, kind: str = "", *, required_for: str = "") -> li
 
 
 def read_compliance_records(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False) -> list[AnyRecord]:
-    """Return the records of one kind from all reachable locations. Read-only.
+    """Read all legal hold or erasure records of the type `form`, from every reachable location.
 
-    After `synchronize` the ledger has them all, and `is_synchronized` saves the requests to the other locations.
+    Pass `is_synchronized` after calling `synchronize`, to read only the metadata database.
     """
     bodies = compliance.record_bodies(stores.warm, form.KIND)
     if not is_synchronized:
@@ -164,14 +172,16 @@ def read_compliance_records(stores: Stores, form: type[AnyRecord], *, is_synchro
 
 
 def read_backed_up(objects: ObjectStore, keys: Keyring, record_type: type[AnyRecord]) -> list[AnyRecord]:
-    """Return the records of one kind from the backup location alone; raise if it cannot be listed."""
+    """Read legal hold or erasure records from the backup location only. Raise an error if it cannot be listed."""
     location = _RecordLocation("the backup location", objects, keys)
     location.scan(record_type.KIND)
     return _decode_records(record_type, _fetch_records([location], (), []))
 
 
 class BucketRecords:
-    """Reads the records of erased objects from lake buckets, without a database. Each is fetched only once."""
+    """Reads from S3, without a database, which Parquet files were deleted by erasures. Each record is fetched only
+    once.
+    """
 
     def __init__(self, buckets: Sequence[ObjectStore]) -> None:
         self._buckets = buckets
@@ -179,7 +189,11 @@ class BucketRecords:
         self._records: list[ErasedObjects] = []
 
     def erased_objects(self) -> dict[str, str | None]:
-        """Map each erased object's key to its successor, as in `ErasedObjects`; raise if a bucket cannot be listed."""
+        """Map the S3 key of each file that an erasure deleted to the key of its replacement, as `ErasedObjects` records
+        it.
+
+        Raise an error if a bucket cannot be listed.
+        """
         locations = [_RecordLocation("a lake bucket", bucket) for bucket in self._buckets]
         problems = list[str]()
         for location in locations:
@@ -192,7 +206,10 @@ class BucketRecords:
 
 
 def _open_locations(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
-    """Return the record locations, local lake bucket first, and a warning for each misconfigured location."""
+    """Return the places that store legal hold and erasure records, and a warning for each misconfigured place.
+
+    The local cold-tier bucket comes first.
+    """
     locations = [_RecordLocation("the lake bucket", stores.objects, store=LAKE)]
     problems = []
     try:
@@ -222,9 +239,9 @@ def _run_on_locations(locations: Sequence[_RecordLocation], action: Callable[[_R
 def _fetch_own_records(
     stores: Stores, locations: Sequence[_RecordLocation], known_names: Collection[str], problems: list[str]
 ) -> dict[str, bytes]:
-    """Fetch records like `_fetch_records`, but skip those of other installations.
+    """Download the legal hold and erasure records that are not in `known_names`, skipping those of other installations.
 
-    A record from an earlier release has no installation ID, so the owner of its location decides.
+    Records from older releases have no installation ID. They belong to the installation that owns their bucket.
     """
     installation_id = stores.ownership.installation_id()
     for location in locations:
@@ -245,7 +262,7 @@ def _is_foreign_record(body: bytes, installation_id: str) -> bool:
 def _fetch_records(
     locations: Sequence[_RecordLocation], known_names: Collection[str], problems: list[str]
 ) -> dict[str, bytes]:
-    """Fetch the listed records that are not `known_names`, each from the first location that has an intact copy."""
+    """Download the legal hold and erasure records that are not in `known_names`, each from its first intact copy."""
 
     def fetch_intact_copy(name: str) -> bytes | None:
         cause = ""
@@ -279,7 +296,7 @@ def _record_name(kind: str, body: bytes) -> str:
 
 
 def _encode_record(record: Record, installation_id: str) -> tuple[str, bytes]:
-    """Return a record's name and content.
+    """Serialize a legal hold or erasure record, and return its object name and its content.
 
     Text that PostgreSQL would reject is refused here, because a record cannot be removed once it is written.
     """

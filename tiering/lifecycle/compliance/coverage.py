@@ -1,4 +1,4 @@
-"""Report what legal holds cover, from a survey of the stores. Read-only."""
+"""Report which time ranges and how many rows each legal hold protects. This module only reads."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tiering.stores.opening import Stores
 
 @dataclass(slots=True)
 class HoldCoverage:
-    """The units, rows and trash that one legal hold currently protects.
+    """The data that one legal hold currently protects.
 
     Attributes:
-        row_count: of those units. The counts of large hot tables are estimates.
-        trash_count: the superseded or expired copies that the sweep keeps for it.
-        note: what could not be counted, or that the hold matches nothing.
+        row_count: The number of rows in the protected time ranges. For large hot tables, this is an estimate.
+        trash_count: The number of old or expired copies that the cleanup job keeps because of the hold.
+        note: A remark about what could not be counted, or that the hold matches nothing.
     """
 
     hold: Hold
@@ -32,7 +32,7 @@ class HoldCoverage:
 
 
 def measure_coverage(stores: Stores, holds: Sequence[Hold]) -> list[HoldCoverage]:
-    """Find the units and trash that each legal hold protects. An unreadable store is reported in `note`."""
+    """Find the time ranges, rows and old copies that each legal hold protects. Read errors are reported in `note`."""
     coverages = [HoldCoverage(hold) for hold in holds]
     for dataset in stores.policies.datasets if holds else ():
         if matches := _match_holds(stores, dataset, coverages):
@@ -50,7 +50,9 @@ def measure_coverage(stores: Stores, holds: Sequence[Hold]) -> list[HoldCoverage
 def _match_holds(
     stores: Stores, dataset: Dataset, coverages: Sequence[HoldCoverage]
 ) -> list[tuple[HoldCoverage, DatasetHolds]]:
-    """Return each coverage whose hold applies to the dataset, paired with the time range held in that dataset."""
+    """Select the entries of `coverages` whose legal hold applies to the dataset, each with the time range held
+    there.
+    """
     own_begins = {coverage.hold.begin for coverage in coverages if coverage.hold.dataset == dataset.name}
     matches = []
     with stores.warm.transaction("list holds of", dataset.name, read_only=True) as connection:

@@ -1,6 +1,6 @@
-"""Read from the compliance records which people and lake objects have been erased.
+"""Look up which people have been erased, and which Parquet files those erasures deleted.
 
-`tiering/erasure` writes and applies these records.
+The package `tiering.erasure` writes and applies the records that this module reads.
 """
 
 from __future__ import annotations
@@ -26,14 +26,19 @@ def read_registry(stores: Stores, *, is_synchronized: bool = False) -> ErasureRe
 
 
 def read_erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dict[str, str | None]:
-    """Map the key of each lake object that an erasure deleted to its successor; see `ErasedObjects`. Read-only."""
+    """Map the S3 key of each file that an erasure deleted to the key of its replacement, as `ErasedObjects` records
+    it.
+    """
     return successors_of(
         compliance_records.read_compliance_records(stores, ErasedObjects, is_synchronized=is_synchronized)
     )
 
 
 def synchronize_records(stores: Stores) -> None:
-    """Copy all records to the locations that lack them, and record the erasures that only the ledger knows."""
+    """Copy all legal hold and erasure records to the locations that lack them.
+
+    Also create records for erasures that are so far only listed in the metadata database.
+    """
     compliance_records.synchronize(stores)
     records: list[compliance_records.Record] = []
     recorded_requests = compliance_records.read_compliance_records(stores, ErasureRequest, is_synchronized=True)
@@ -53,7 +58,7 @@ def synchronize_records(stores: Stores) -> None:
 
 
 def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
-    """Build requests for the erasures that only the ledger knows, because an earlier release ran them."""
+    """Build the missing external records for erasures that an older release only listed in the metadata database."""
     recorded_keys = {(request.subject_hash, request.opened_at) for request in requests}
     unrecorded_requests = []
     for row in erasure_rows(stores.warm):

@@ -1,7 +1,8 @@
-"""Place and lift legal holds so that they outlive a restore or a failover.
+"""Place and lift legal holds in a way that survives a database restore or a failover.
 
-Each change is first written as a compliance record, outside the database, and then applied to `tiering.hold`, which
-expiry, the sweep and erasure check in their own transactions. Holds work while the stores are diverged.
+Each change is first saved outside the database, and then applied to the table `tiering.hold`. Expiry, the cleanup job
+and erasures check that table in their own transactions. Holds can be changed even before `tiering reconcile` has run
+after a restore.
 """
 
 from __future__ import annotations
@@ -32,13 +33,12 @@ def place_hold(
 ) -> list[str]:
     """Place a legal hold on the time range `[begin, end)` of a dataset.
 
-    Without `end`, the hold covers the unit that starts at `begin`. With neither, it covers the whole dataset. A second
-    hold with the same start replaces the reason, and can only extend the range.
-
-    The hold also covers the dataset's parent and children, because their rows are parts of the same records.
+    Without `end`, the hold covers the one time range (unit) that starts at `begin`. Without `begin`, it covers the
+    whole dataset. A second hold with the same start replaces the reason, and can only extend the range. The hold also
+    covers the dataset's parent and child tables, because their rows belong to the same records.
 
     Returns:
-        A sentence for each location that the record did not reach. The hold is in force nevertheless.
+        A warning for each location where the hold could not be recorded. The hold is in force nevertheless.
     """
     if not reason.strip():
         raise errors.BadArgument(
@@ -75,7 +75,10 @@ def place_hold(
 
 
 def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
-    """Lift a hold; NotFound if there is none. Return a sentence for each location that the record did not reach."""
+    """Lift a legal hold, and return a warning for each location where this could not be recorded.
+
+    Raise NotFound if there is no such hold.
+    """
     stores.ownership.require("lift a hold", [LAKE])
     with _lock_current_holds(stores, actor) as changes:
         ends = {}
@@ -93,10 +96,10 @@ def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str,
 
 
 def find_named_holds(stores: Stores, name: str) -> list[Subject]:
-    """Return the active holds with this name. If there are none, return one lifted hold with this name, if any.
+    """Return the dataset and start time of each active legal hold with this name, or else of one lifted hold.
 
-    Lifting a hold twice then reports that there is no such hold, instead of treating the name as that of a unit with a
-    different hold.
+    Returning a lifted hold means that lifting it again reports "no such hold". Otherwise the name could be taken for a
+    time range that has a different hold.
     """
     rows = [row for row in hold_rows(stores.warm) if _hold_name(row.dataset, row.begin) == name]
     active_rows = [row for row in rows if not row.is_lifted]
@@ -104,14 +107,15 @@ def find_named_holds(stores: Stores, name: str) -> list[Subject]:
 
 
 def require_current_holds(stores: Stores, operation: str, actor: str, needs: Collection[str] = ()) -> None:
-    """Refuse to destroy data unless the ledger has every hold. A ledger that was restored may lack one.
+    """Make sure that the metadata database knows every legal hold before an operation destroys data.
 
-    The lake shows such a restore by its marks. The records are read too, because a hold that was placed while the
-    lake was down left no mark there. `needs` names the other stores that must agree with the ledger.
+    A restore can remove holds from that database. This function checks the restore detection marker on S3. It also
+    reads the external records of holds, because a hold that was placed while S3 was down left no marker. `needs` names
+    other databases to check for restores.
 
     Raises:
-        NotReconciled: the stores diverge.
-        TieringError: the lake, one of `needs`, or the record of a hold cannot be read.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
+        TieringError: S3, a database in `needs`, or the record of a hold cannot be read.
     """
     if stores.is_reconciling:  # it has begun by reapplying the holds
         return
@@ -120,9 +124,10 @@ def require_current_holds(stores: Stores, operation: str, actor: str, needs: Col
 
 
 def _find_unit_end(stores: Stores, name: str, begin: datetime) -> datetime | None:
-    """Return the end of the existing unit that starts at `begin`, or else `begin` plus the policy's unit length.
+    """Return the end of the dataset's time range that starts at `begin`, for a legal hold that was given no end.
 
-    None if that is not known now. The hold then lasts one unit length, until `_record_missing_ends` completes it.
+    If no such range exists yet, use the length from the policy. Return None if the end cannot be determined now. The
+    hold then covers one range length, until `_record_missing_ends` fills in the end.
     """
     dataset = stores.policies.dataset(name)
     if dataset is None or dataset.is_state_table:
@@ -135,7 +140,9 @@ def _find_unit_end(stores: Stores, name: str, begin: datetime) -> datetime | Non
 
 
 def _record_missing_ends(stores: Stores) -> None:
-    """Record the range of each hold that has only a start, so that a later edit of `unit` cannot change it."""
+    """Save an end time for each legal hold that has only a start, so that editing the policy cannot change what it
+    covers.
+    """
     for row in hold_rows(stores.warm):
         if row.is_lifted or row.end or row.begin is None:
             continue
@@ -164,9 +171,9 @@ def _family_names(stores: Stores, name: str) -> list[str]:
 
 
 def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False, required_for: str = "") -> list[str]:
-    """Bring the ledger's holds and the records into agreement, and return a sentence for each hold that changed.
+    """Make the legal holds in the metadata database match their external records, and describe each hold that changed.
 
-    The operation in `required_for` is refused if the records cannot be read, as in `compliance_records.synchronize`.
+    If `required_for` names an operation, that operation is refused when the records cannot be read.
     """
     if dry_run:
         rows = hold_rows(stores.warm)
@@ -190,7 +197,9 @@ def _lock_holds(stores: Stores) -> Iterator[None]:
 
 @contextmanager
 def _lock_current_holds(stores: Stores, actor: str) -> Iterator[list[HoldChange]]:
-    """Lock the holds, apply any hold records that the ledger lacks, and yield all hold records."""
+    """Lock the legal holds, bring the metadata database up to date with their external records, and yield those
+    records.
+    """
     compliance_records.synchronize(stores, HoldChange.KIND)
     with _lock_holds(stores):
         _apply_records(stores, actor)
@@ -217,7 +226,7 @@ def _apply_records(stores: Stores, actor: str) -> list[HoldChange]:
 
 
 def _find_unrecorded_holds(rows: Sequence[HoldRow], changes: Sequence[HoldChange]) -> list[HoldChange]:
-    """Build compliance records for holds that an earlier release placed or lifted only in the ledger."""
+    """Build the missing external records for legal holds that an older release only wrote to the metadata database."""
     placed_holds = {(change.dataset, change.begin, change.placed_at) for change in changes}
     ended_holds = {(change.dataset, change.begin, at) for change in changes for at in change.ends}
     new_changes = []
@@ -230,7 +239,9 @@ def _find_unrecorded_holds(rows: Sequence[HoldRow], changes: Sequence[HoldChange
 
 
 def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]) -> list[HoldChange]:
-    """List the recorded hold changes, both placing and lifting, that the ledger does not reflect yet."""
+    """List the legal holds that were placed or lifted according to the external records, but not in the metadata
+    database.
+    """
     in_force = holds_in_force(changes)
     active_holds = {(row.dataset, row.begin): row.placed_at for row in rows if not row.is_lifted}
     active_ends = {(row.dataset, row.begin): row.end for row in rows if not row.is_lifted}

@@ -1,20 +1,22 @@
-"""Guard against policy edits that would change how a dataset's moved rows are interpreted.
+"""Protect moved rows from policy edits, such as a new key or time column, that would change how they are read.
 
-The relevant settings, such as the table, the key and the time column, are the dataset's *definition*.
+These settings are called the dataset's *definition*, and are saved in `tiering.dataset_definition`. Moved rows are
+found by dataset name, filtered by time and deduplicated by key, so changing them would give incomplete query results.
+Every reader and writer therefore compares its policy with the saved definition, and refuses a difference while moved
+data depends on it.
 
-`check.py` refuses an edit that would change answers, and `pin.py` records a definition or applies a harmless edit.
-`evidence.py` recovers the definition from a ledger that has none. plan/definitions.py compares definitions.
+- `check.py` refuses harmful edits, using the comparison in plan/definitions.py.
+- `pin.py` saves a definition, or applies a harmless edit.
+- `evidence.py` infers the definition if an older release did not save it.
 
-Units are found by name, pruned by time and merged by key, so an edit of these would give short answers. Every reader
-and writer compares its policy with `tiering.dataset_definition`, and refuses a difference while a copy depends on it.
-Identities that survive a rename are compared, or names in a restored dump. A zone or parent that was edited before
-0.4.0 left no trace, and is recorded as it is.
+Tables and columns are compared by identifiers that survive a rename, or by name in a restored dump. A time zone or
+parent that was edited before 0.4.0 cannot be detected, and is saved as it is.
 
 Rejected alternatives:
 
-- Reading with the recorded definition: the policy file would no longer say what happens.
-- Checking only in `install`: a client or a query may run first.
-- Renaming a dataset in place: its name is in object keys, file footers, compliance records and backups.
+- If readers used the saved definition, the policy file would no longer describe what happens.
+- Checking only in `install` is not enough, because a client or a query may run first.
+- A dataset cannot be renamed in place, because its name is in S3 keys, Parquet footers, compliance records and backups.
 """
 
 from lazy_loader import attach_stub

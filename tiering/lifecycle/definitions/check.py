@@ -25,12 +25,12 @@ from tiering.stores.postgres.ownership import find_foreign_names
 
 @dataclass(frozen=True, slots=True)
 class DefinitionCheck:
-    """The result of comparing a dataset's definition in the policy with the one recorded in the ledger.
+    """The result of comparing a dataset's table, key and time settings in the policy with the saved settings.
 
     Attributes:
-        pinned: as the ledger has it; None if it has none.
-        recorded: the pinned or recovered one, under the present names of its table and columns.
-        edits: how the policy differs from `recorded`. No copy depends on these.
+        pinned: The settings exactly as they were saved, or None if there are none.
+        recorded: The saved or inferred settings, with the current names of the table and its columns.
+        edits: How the policy differs from `recorded`. No moved data depends on these differences.
     """
 
     pinned: Definition | None
@@ -40,13 +40,14 @@ class DefinitionCheck:
 
 
 def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = False) -> DefinitionCheck:
-    """Compare a dataset's policy with the ledger. MongoDB is queried only if they differ.
+    """Check that a dataset's table, key and time settings are still those under which its rows were moved.
 
-    An earlier release may have moved one table's rows under two names. With `is_untier`, each can bring its own back.
+    MongoDB is only queried if the settings differ. An older release may have moved one table's rows under two dataset
+    names. With `is_untier`, each of these datasets may bring its own rows back.
 
     Raises:
-        PolicyError: rows have moved under another definition or another name of the dataset. Or it has not been
-            installed, and an object of the application has a name that it needs.
+        PolicyError: Rows were moved with different settings or under another dataset name. Or the dataset is not
+            installed yet, and the application already uses a name that Tiering needs.
     """
     with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
         definitions, unpinned = ledger.read_definitions(connection)
@@ -105,13 +106,13 @@ def require_harmless_edits(
 
 
 def count_dependent_units(stores: Stores, name: str, *, in_lake: bool = False, all_trash: bool = False) -> int:
-    """Count the moved units that can be interpreted only with the dataset's recorded definition."""
+    """Count the moved time ranges that can only be read correctly with the dataset's saved key and time settings."""
     with stores.warm.transaction("count the units of", name, read_only=True) as connection:
         return ledger.count_dependent_units(connection, name, in_lake=in_lake, all_trash=all_trash)
 
 
 def _count_sealed_tables(stores: Stores, name: str, *, is_child: bool) -> int:
-    """Count the holding tables that still contain rows from the application's table, for example after an untier."""
+    """Count the tables in which Tiering still holds rows that it took out of the application's table for a move."""
     with stores.hot.transaction("count the sealed units of", name, read_only=True) as connection:
         tables = partitions.existing_relations(connection, [f"hot.{name}_late"] if is_child else [])
         if partitions.relation_exists(connection, partitions.sealed_parent(name)):
@@ -121,24 +122,26 @@ def _count_sealed_tables(stores: Stores, name: str, *, is_child: bool) -> int:
 
 @dataclass(frozen=True)
 class _DatasetSource:
-    """Looks up a dataset's definition in the stores.
+    """Looks up the table, key and time settings of a dataset in its database, to compare them with the policy.
 
-    This base class serves file datasets, for which there is nothing to look up.
+    This base class is used for datasets of files, which have nothing to look up.
     """
 
     stores: Stores
     dataset: Dataset
 
     def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
-        """Return the policy's definition with identities filled in, and a map from column identity to current name."""
+        """Return the dataset's current settings with rename-proof identifiers, and a map from identifier to column
+        name.
+        """
         return Definition.of(self.dataset), {}
 
     def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
-        """Infer the definition under which the rows were moved, when the ledger has not recorded it."""
+        """Infer the key and time settings under which the rows were moved, if an older release did not save them."""
         return present
 
     def require_time_format(self) -> None:
-        """Raise PolicyError if units have recorded a time format that the policy no longer has."""
+        """Raise PolicyError if data was moved with a time format that the policy no longer accepts."""
 
     def find_taken_names(self) -> list[str]:
         """List the application's objects that are named like those which Tiering creates for the dataset."""
@@ -216,7 +219,10 @@ def _source_of(stores: Stores, dataset: Dataset) -> _DatasetSource:
 
 
 def find_refusal(stores: Stores, dataset: Dataset, *, checks_names: bool = False) -> errors.PolicyError | None:
-    """Return the error that `require_definition` raises, if any; with `checks_names`, also `require_free_names`."""
+    """Return the error if a dataset's policy no longer fits its moved rows, or None if it fits.
+
+    With `checks_names`, also report names that Tiering needs but the application uses.
+    """
     try:
         if require_definition(stores, dataset).pinned and checks_names:
             require_free_names(stores, dataset)
@@ -226,7 +232,9 @@ def find_refusal(stores: Stores, dataset: Dataset, *, checks_names: bool = False
 
 
 def find_orphaned_datasets(stores: Stores) -> Iterator[tuple[str, str]]:
-    """Yield each dataset with warm, cold or discarded units that the policy does not tier, with a description."""
+    """Yield the name and a description of each dataset that has moved or discarded rows, but is no longer tiered by the
+    policy.
+    """
     with stores.warm.transaction("count", "the units", read_only=True) as connection:
         counts = ledger.count_stored_units(connection)
         discarded_names = ledger.list_unswept_discards(connection)

@@ -1,6 +1,7 @@
-"""Infer a dataset's definition from its moved data, when an earlier release did not record it. Read-only.
+"""Infer the key and time settings under which a dataset's rows were moved, if an older release did not save them.
 
-The policy may have been edited since the rows moved. If a setting left no trace, its current value is assumed.
+The policy may have been edited since the rows were moved. If the moved data does not reveal a setting, its current
+value is assumed. This module only reads.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ log = logging.getLogger(__name__)
 
 
 def recover_table(stores: Stores, dataset: Dataset, present: Definition, names: Mapping[str, str]) -> Definition:
-    """Return the definition under which a table's rows moved. `names` maps column identities to present names."""
+    """Infer the source table, key and time column with which a PostgreSQL dataset's rows were moved.
+
+    `names` maps the columns' rename-proof identifiers to their current names.
+    """
     with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
         if not partitions.relation_exists(connection, "tiering.lake_column"):
             return present
@@ -84,7 +88,9 @@ def _readable_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
 
 
 def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:
-    """Return whether the smallest lake file was fingerprinted with another key than the policy's."""
+    """Return whether the checksum of the dataset's smallest Parquet file was computed with a different key than the
+    policy's.
+    """
     # Deferred: planning must not import Arrow.
     from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
     from tiering.stores.arrow.types import columns_in_file
@@ -105,7 +111,9 @@ def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:
 
 
 def recover_documents(stores: Stores, dataset: Dataset, present: Definition) -> Definition:
-    """Return the definition under which documents moved: the time field is that of the newest lake file."""
+    """Infer the settings under which a MongoDB dataset was moved, by reading the time field from its newest Parquet
+    file.
+    """
     with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
         if not partitions.relation_exists(connection, "tiering.lake_column"):
             return present

@@ -1,6 +1,6 @@
-"""Record a dataset's definition in the ledger.
+"""Save a dataset's table, key and time settings in the metadata database, so that later edits can be detected.
 
-After a harmless policy edit, the empty tables that were built for the old definition are dropped first.
+After a harmless edit of these settings, the empty tables that were created for the old settings are dropped first.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from tiering.stores.postgres.views import drop_marker
 
 
 def apply_table_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
-    """Run `apply_edits` if the table fits the new definition. Otherwise raise SchemaMismatch, and change nothing."""
+    """Apply a harmless policy edit to a table dataset. Raise SchemaMismatch, and change nothing, if the table does not
+    fit.
+    """
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         columns = [column[1:] for column in hot_columns(connection, dataset)]
     if columns:  # otherwise the installation goes on to report the missing table
@@ -35,10 +37,13 @@ def apply_table_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) 
 
 
 def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column_types: dict[str, str]) -> None:
-    """Apply a harmless policy edit, and record the new definition in the ledger. Can be killed and repeated.
+    """Apply a change of a dataset's table, key or time settings on which no moved data depends, and save the new
+    settings.
+
+    It is safe to interrupt and repeat this function.
 
     Raises:
-        PolicyError: a move has begun since the check.
+        PolicyError: A move has begun since the edit was checked.
     """
     keys = {edit.key for edit in check.edits}
     with stores.warm.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -58,7 +63,9 @@ def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column
 
 
 def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
-    """Record a definition for the first time, or refresh its names and identities. Skip it if it was edited."""
+    """Save a dataset's table, key and time settings, or update them after a rename. Do nothing if the policy changed
+    them.
+    """
     definition = check.present
     dropped_fields = check.recorded.fields[len(definition.fields) :]
     if dropped_fields and count_dependent_units(stores, dataset.name, in_lake=True):
@@ -70,7 +77,10 @@ def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
 
 
 def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_child: bool) -> None:
-    """Disable the views and drop the empty tables of a dataset that has no tiered rows, until the next installation."""
+    """Disable a dataset's views and drop the empty tables that Tiering created for it. The next install recreates them.
+
+    The dataset must have no moved rows.
+    """
     late_tables = [f"hot.{dataset.name}_late"] if is_child else []
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         _drop_empty_companions(connection, dataset, partitions.sealed_parent(dataset.name), *late_tables)
@@ -81,7 +91,7 @@ def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_
 
 
 def _release_table(stores: Stores, dataset: Dataset, table: str) -> None:
-    """Remove the late-write triggers from a partitioned table that the dataset no longer uses."""
+    """Remove Tiering's triggers for late-arriving rows from a partitioned table that the dataset no longer uses."""
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if default := partitions.default_partition(connection, table):
             late_guard.drop_triggers(connection, default)

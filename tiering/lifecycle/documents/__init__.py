@@ -1,4 +1,4 @@
-"""The transitions of MongoDB collections, one module each. Start with collections.py, which explains the protocol."""
+"""Move MongoDB documents between storage tiers, with one module per kind of move. Start reading at collections.py."""
 
 from lazy_loader import attach_stub
 

@@ -1,11 +1,12 @@
 """Helpers for copying and verifying documents, shared by all moves of MongoDB datasets.
 
-MongoDB and the ledger have no common transaction, and writes cannot be blocked. The copy is therefore made while the
-source stays writable, and the ledger's commit makes it authoritative. Afterwards, retire.py removes each document
-either from the source or, if the application has changed or deleted it meanwhile, from the copy.
+MongoDB cannot join the PostgreSQL transaction that records a move, and its writes cannot be blocked. Documents are
+therefore copied while the source stays writable, and the copy becomes valid when the move commits in PostgreSQL.
+Afterwards, retire.py removes each document from the source. If the application has changed or deleted the document
+meanwhile, retire.py removes it from the copy instead.
 
-Readers see each `_id` once, preferring hot to warm to cold. Warm documents are visible in the ranges of warm units, and
-in those of cold units, where they are documents that changed during the export.
+Queries return each `_id` once, and prefer hot to warm and warm to cold. They only read the warm collection for time
+ranges that have been moved. For a range on S3, it contains the documents that changed during the export.
 """
 
 from __future__ import annotations
@@ -49,7 +50,9 @@ from tiering.stores.parquet import file as parquet
 
 
 def trash_collection(context: MoveContext) -> DatasetCollection:
-    """Return the move's trash collection, which keeps superseded documents until the undo window ends."""
+    """Return the MongoDB collection in which this move keeps replaced or expired documents, so that it can be
+    undone.
+    """
     place = (
         hot_collection_of(context) if context.record.transition is Transition.EXPIRE else warm_collection_of(context)
     )
@@ -59,17 +62,19 @@ def trash_collection(context: MoveContext) -> DatasetCollection:
 
 
 def hot_collection_of(context: MoveContext) -> DatasetCollection:
-    """Return the hot collection of the move's dataset."""
+    """Return the application's MongoDB collection (the hot tier) for the dataset that is being moved."""
     return hot(context.stores, context.dataset)
 
 
 def warm_collection_of(context: MoveContext) -> DatasetCollection:
-    """Return the warm collection of the move's dataset."""
+    """Return the warm tier's MongoDB collection for the dataset that is being moved."""
     return warm(context.stores, context.dataset)
 
 
 def move_journal(context: MoveContext, source: DatasetCollection) -> MoveJournal:
-    """Return the move's journal in the database of one of its sources."""
+    """Return the journal in which a move records the documents it has copied. It is stored in the database of
+    `source`.
+    """
     return MoveJournal(source.documents, context.unit, context.record.move_id)
 
 
@@ -81,10 +86,12 @@ def record_copied(context: MoveContext, source: DatasetCollection, keys: Iterabl
 
 @contextmanager
 def hold_lease(context: MoveContext) -> Iterator[Connection]:
-    """Prevent a takeover of the move's lease during a write to MongoDB, which the ledger's transactions do not cover.
+    """Keep other processes from taking over this move while the `with` block writes to MongoDB.
+
+    This is needed because MongoDB writes are not part of the PostgreSQL transactions that normally protect a move.
 
     Raises:
-        LeaseHeld: another run has already taken over; nothing was written.
+        LeaseHeld: Another process has already taken over the move. Nothing was written.
     """
     with context.stores.warm.transaction("fence", str(context.record)) as connection:
         context.stores.ledger.require_lease(connection, context.record)
@@ -92,7 +99,9 @@ def hold_lease(context: MoveContext) -> Iterator[Connection]:
 
 
 class DocumentTally:
-    """Counts and fingerprints the documents that are copied, each `_id` once."""
+    """Accumulates the count, size and checksum of the MongoDB documents that a move copies, counting each `_id`
+    once.
+    """
 
     def __init__(self) -> None:
         self._prints: list[Fingerprint] = []
@@ -100,24 +109,26 @@ class DocumentTally:
         self.size_bytes = 0
 
     def tally_batches(self, batches: Iterable[RawBatch], scratch: Path | None) -> Iterator[RawBatch]:
-        """Yield the batches without repeated `_id`s, and add them to the tally."""
+        """Yield the batches of documents without duplicate `_id`s, and add them to the running count and checksum."""
         for batch in deduplicate_batches(batches, scratch):
             self.add_batch(batch)
             yield batch
 
     def add_batch(self, batch: RawBatch) -> None:
-        """Add documents that are not in the tally yet."""
+        """Add a batch of documents to the running count and checksum. The documents must not have been added before."""
         self._prints.append(hash_batches([batch]))
         self._ids += sum_id_hashes(document_keys(batch))
         self.size_bytes += batch.size_bytes
 
     @property
     def fingerprint(self) -> Fingerprint:
-        """The fingerprint of all documents so far."""
+        """The checksum of all documents that have been added so far."""
         return sum_fingerprints(self._prints)
 
     def details(self, state: State) -> MoveDetails:
-        """Return the move details that describe the copy, given the state that the move advances to."""
+        """Return the checksum and size of the copied documents, to be saved with the move when it advances to
+        `state`.
+        """
         fingerprint = self.fingerprint
         ids_digest = _ids_digest(fingerprint.row_count, self._ids)
         details = copy_step_details(state) | MoveDetails(copied_fingerprint=fingerprint_to_json(fingerprint))
@@ -162,27 +173,30 @@ def collect_ids(context: MoveContext, batches: Iterable[RawBatch]) -> KeySet:
 
 
 def sum_fingerprints(fingerprints: Iterable[Fingerprint]) -> Fingerprint:
-    """Sum the fingerprints of parts, column by column. Fingerprints do not depend on row order."""
+    """Combine the checksums of several sets of documents into the checksum of all of them. The order does not
+    matter.
+    """
     total, *others = [*fingerprints] or [hash_batches([])]
     return sum(others, total)
 
 
 def copied_fingerprint(context: MoveContext) -> Fingerprint:
-    """Return the fingerprint that was computed during the copy, from the bytes that the source sent."""
+    """Return the checksum of the source documents, which the move computed while it copied them."""
     fingerprint = fingerprint_from_json(context.record.details.copied_fingerprint)
     assert fingerprint is not None, "recorded by every copy"
     return fingerprint
 
 
 def write_documents(context: MoveContext, target: DatasetCollection, batch: RawBatch) -> RawBatch:
-    """Write hot documents to a collection, moving other versions of them to the move's trash. Idempotent.
+    """Copy a batch of documents from the hot tier to `target`, and set aside any older versions there for undo.
 
-    Documents are never overwritten, because a run that has lost its lease must not replace a newer version with an
-    older one. The lease is fenced during the exchange, and readers find the document in its source meanwhile.
+    This is safe to repeat. Documents are never overwritten in place, because a process that has lost its lock must not
+    replace a newer version with an older one. The move's lock is held during the replacement, and queries find the
+    document in the hot tier meanwhile.
 
     Returns:
-        The documents that the collection now has. A document is omitted if it has changed in the source and the
-        collection has another version, which may be newer: its time changed and another unit's move copied it.
+        The documents of the batch that are now in `target`. A document is omitted if it has changed in the source and
+        `target` has a different version. That version may be newer, copied by the move of another time range.
     """
     record_format(context.stores, context.dataset, context.unit, batch)
     with hold_lease(context):
@@ -217,11 +231,11 @@ def differing_documents(documents: RawBatch, batch: RawBatch) -> RawBatch:
 
 
 def move_to_trash(context: MoveContext, place: DatasetCollection, old_versions: RawBatch) -> None:
-    """Move superseded documents of the warm collection to the move's trash.
+    """Move outdated versions of documents from the warm collection to the collection that keeps them for undo.
 
     Raises:
-        CommitConflict: some could not be removed. A killed run's transaction holds its locks for up to 90 s, and
-            continuing would make the older version visible again.
+        CommitConflict: Some documents could not be removed. A killed process's transaction keeps its locks for up to 90
+            s, and continuing would make the older versions visible again.
     """
     if not len(old_versions):
         return
@@ -239,16 +253,18 @@ def move_to_trash(context: MoveContext, place: DatasetCollection, old_versions: 
 
 
 def verify_copied_documents(context: MoveContext, batches: Iterable[RawBatch]) -> None:
-    """Compare a copy, read back in full, with what its source sent. Raises FingerprintMismatch if they differ."""
+    """Compare the checksum of the documents read back from a copy with that of the source. Raise FingerprintMismatch if
+    unequal.
+    """
     actual = sum_fingerprints(hash_batches([batch]) for batch in batches)
     verify_copy(str(context.unit), copied_fingerprint(context), actual, context.record.bytes_after)
 
 
 def verify_file(context: MoveContext) -> None:
-    """Read the move's lake file back and verify its hash, its documents, and that its typed columns match them.
+    """Read back the Parquet file that a move of documents wrote, and verify its hash, its BSON and its typed columns.
 
     Raises:
-        FingerprintMismatch, CorruptCopy: the file differs from what was written.
+        FingerprintMismatch, CorruptCopy: The file differs from what was written.
     """
     columns = document_columns(context.dataset)
 
@@ -282,11 +298,11 @@ def prepare_commit(
     read_copied_ids: Callable[[MoveContext], KeySet],
     steps: Sequence[Callable[[MoveContext], MoveRecord]],
 ) -> MoveContext:
-    """Record the copied documents in the move's journal, in preparation for the commit.
+    """Record which documents a move has copied, so that they can be removed from the source after the commit.
 
-    If some of them have since been removed from the source, `steps` (copy and verify) are repeated first. Otherwise
-    readers would see those documents again until the source is cleaned up. The steps are repeated only once, so that
-    steady deletes cannot stall the move.
+    If the application has deleted some of them meanwhile, `steps` (copy and verify) are repeated first. Otherwise
+    queries would return the deleted documents again until the source is cleaned up. The steps are repeated only once,
+    so that continuous deletes cannot stall the move.
     """
     present_ids = source.read_ids(context.unit)
     # The source usually has exactly the copied `_id`s. The digest proves that without reading the copy.
@@ -319,9 +335,9 @@ def record_warm_unit(context: MoveContext, connection: Connection) -> None:
 
 
 def trash_superseded(context: MoveContext, connection: Connection) -> bool:
-    """Register the documents that `write_documents` replaced as trash, in the commit's transaction.
+    """Register the old document versions that this move replaced, so that the cleanup job deletes them later.
 
-    Return whether any exist.
+    Call this in the transaction that commits the move. Return whether there are any such versions.
     """
     trash = trash_collection(context)
     if has_any := trash.documents.exists(trash.collection):

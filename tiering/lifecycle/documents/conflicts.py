@@ -1,8 +1,9 @@
-"""Find hot documents that would lose data if they replaced the moved document with the same `_id`. Read-only.
+"""Find hot MongoDB documents that would lose data if they replaced the moved document with the same `_id`.
 
-An upsert with operators does not see a document that has moved, and inserts one with only the updated fields. Such a
-*conflict* is found by comparing the two. The moved version stays in its tier, where erasure, retention and holds reach
-it. guard.py stops the moves that would drop it, and lifecycle/resolve.py ends the conflict.
+An upsert such as `$set` does not find a document that has been moved, so it inserts a new document with only the
+updated fields. This module finds such *conflicts* by comparing the two versions, and writes nothing. The moved version
+stays in its tier, where erasure, retention and legal holds still apply to it. guard.py stops moves that would overwrite
+it, and lifecycle/resolve.py resolves the conflict.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from tiering.stores.mongo.versions import may_have_any
 from tiering.stores.opening import Stores
 
 MovedVersions = dict[bytes, tuple[bytes, Unit | None]]
-"""Maps an `_id` key to the moved document's BSON and the unit that contains it."""
+"""Maps an encoded `_id` to the BSON of the moved document and the time range that contains it."""
 
 KEYS_PER_PASS = 200_000
-"""How many hot `_id`s are held in memory for one pass over the lake's files."""
+"""The maximum number of `_id`s that are kept in memory and searched for in one pass over the Parquet files."""
 
 
 @dataclass(frozen=True, slots=True)
 class VersionPair:
-    """A hot document and the moved document with the same `_id`, which readers no longer see.
+    """Two versions of a MongoDB document: the one in the hot tier, and the older, moved one that it hides.
 
-    `unit` contains the moved document. It is None if that document has no valid time.
+    `unit` is the time range that contains the moved version, or None if that version has no valid time.
     """
 
     key: bytes
@@ -52,26 +53,32 @@ class VersionPair:
 
     @property
     def moved_digest(self) -> bytes:
-        """The digest that, recorded as a resolution, lets any hot version replace this moved version."""
+        """The hash to record when the user allows any hot version of the document to replace this moved version."""
         return digest_of(self.moved)
 
     @property
     def pair_digest(self) -> bytes:
-        """The digest that, recorded as a resolution, lets only this hot version replace this moved version."""
+        """The hash to record when the user allows only this hot version of the document to replace this moved
+        version.
+        """
         return digest_of(self.moved + self.hot)
 
     @property
     def digests(self) -> set[bytes]:
-        """All digests that would mark this conflict as resolved."""
+        """The hashes that, if any of them has been recorded, mean that the user has resolved the conflict between these
+        versions.
+        """
         return {self.moved_digest, self.pair_digest, whole_digest(self.hot)}
 
 
 class ConflictFinder:
-    """Compares hot documents with their moved versions. The units are read from the ledger once, on first use.
+    """Finds hot MongoDB documents that would lose data if they replaced the moved document with the same `_id`.
+
+    The list of moved time ranges is read once, on first use.
 
     Args:
-        ranges: only the lake files that overlap one of these are searched; None for all.
-        required: a unit whose file must be readable.
+        ranges: Search only the Parquet files that overlap one of these periods. None searches all files.
+        required: A time range whose file must be readable. Other unreadable files are skipped.
     """
 
     def __init__(
@@ -90,26 +97,28 @@ class ConflictFinder:
 
     @cached_property
     def resolutions(self) -> set[bytes]:
-        """The digests of the conflicts that the owner has resolved."""
+        """The hashes of the conflicting document versions that the user has already resolved."""
         with self._stores.warm.transaction("list resolutions of", self._dataset.name, read_only=True) as connection:
             return list_resolutions(connection, self._dataset.name)
 
     @cached_property
     def records(self) -> list[UnitRecord]:
-        """The warm and cold units; none if the policy allows every replacement."""
+        """The moved time ranges to search for conflicts. Empty if the policy lets any document replace a moved
+        version.
+        """
         if self._dataset.late == "replace":
             return []
         records = self._stores.ledger.units(self._dataset.name, fingerprints=False)
         return [record for record in records if record.tier in (Tier.WARM, Tier.COLD)]
 
     def is_open(self, pair: VersionPair) -> bool:
-        """Return whether two versions are in a conflict that has not been resolved."""
+        """Return whether the hot and moved versions of a document conflict, and the user has not resolved that yet."""
         if not is_conflict(self._dataset.late, pair.hot, pair.moved):
             return False
         return self.resolutions.isdisjoint(pair.digests)
 
     def conflicting_keys(self, keys: Collection[bytes]) -> set[bytes]:
-        """Return those of the keys that have an open conflict."""
+        """Return the `_id` keys whose hot document has an unresolved conflict with its moved version."""
         return {pair.key for pair in self.find_pairs(keys) if self.is_open(pair)}
 
     def find_conflicts_with(self, moved: RawBatch) -> set[bytes]:
@@ -144,7 +153,9 @@ class ConflictFinder:
                     yield VersionPair(key, document, *versions[key])
 
     def find_moved(self, keys: Collection[bytes]) -> Iterator[MovedVersions]:
-        """Yield the newest moved version of each key and its unit, in batches."""
+        """Look up documents by `_id` in the warm and cold tiers, and yield their newest versions and time ranges in
+        batches.
+        """
         if keys and self.records:
             for chunk in batched(keys, KEYS_PER_PASS):
                 yield from self._find_in_one_pass(chunk)
@@ -181,17 +192,17 @@ class ConflictFinder:
 
 
 def digest_of(document: bytes) -> bytes:
-    """Hash a document."""
+    """Return the BLAKE2b hash of a document's BSON."""
     return hashlib.blake2b(document, digest_size=DIGEST_BYTES).digest()
 
 
 def whole_digest(hot: bytes) -> bytes:
-    """Return the digest that, recorded as a resolution, lets this hot document replace any moved version."""
+    """Return the hash to record when the user allows this hot document to replace any moved version."""
     return digest_of(b"whole" + hot)
 
 
 def document_times(dataset: Dataset, batch: RawBatch) -> list[datetime | None]:
-    """Return the time of each document; None for an undated one."""
+    """Return the timestamp of each document in the batch, or None for a document without a valid timestamp."""
     return list(to_lake_batch(batch, dataset)[0].column(dataset.time_column).to_pylist())
 
 

@@ -1,4 +1,4 @@
-"""Stop a move before a hot document replaces a version that it is in conflict with (conflicts.py)."""
+"""Stop a move if a hot MongoDB document would overwrite data of its previously moved version (see conflicts.py)."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tiering.stores.opening import Stores
 
 
 class ReplacementGuard:
-    """Stops a move if a hot document conflicts with the moved version that it would replace.
+    """Stops a move if a hot document would overwrite data of the previously moved document with the same `_id`.
 
-    All of the unit's hot documents are checked before anything is written. Documents that change after that are checked
-    again as they are copied.
+    All hot documents of the time range are checked before anything is written. Documents that change after that are
+    checked again as they are copied.
 
     Raises:
-        DocumentConflict: the unit is quarantined, and every version is kept.
+        DocumentConflict: There is a conflict. The time range is quarantined, and both versions are kept.
     """
 
     def __init__(self, context: MoveContext) -> None:
@@ -42,7 +42,9 @@ class ReplacementGuard:
         self._check_pairs(self._pair_with_hot(self._searched_keys))
 
     def check_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
-        """Yield each batch once none of its documents is in conflict."""
+        """Pass through batches of documents, and raise DocumentConflict if one would overwrite data of its moved
+        version.
+        """
         for batch in batches:
             if self._may_conflict:
                 # A lookup can read lake files. It is skipped for the keys that have no moved version, and for the
@@ -75,16 +77,18 @@ class ReplacementGuard:
 def record_conflicts(
     stores: Stores, dataset: Dataset, operation: str, subject: str, count: int
 ) -> errors.DocumentConflict:
-    """Record a conflict count for readers and the overview, and return the error for the caller to raise."""
+    """Save the number of hot documents that conflict with moved versions, and return an error for the caller to
+    raise.
+    """
     with stores.warm.transaction("count conflicts of", dataset.name) as connection:
         put_conflict_count(connection, dataset.name, count, is_partial=True)
     return errors.DocumentConflict(operation, subject, conflict_cause(count), conflict_hint(dataset.name))
 
 
 def _require_comparable(context: MoveContext) -> None:
-    """Refuse the move if the collection's collation may treat different `_id`s or subjects as equal.
+    """Refuse to move a collection whose collation may treat different `_id`s or person IDs as equal.
 
-    The lake compares these strings byte by byte.
+    In Parquet files, these strings are compared byte by byte.
     """
     dataset = context.dataset
     hot = hot_collection(context.stores, context.dataset)

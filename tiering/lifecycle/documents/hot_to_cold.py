@@ -1,8 +1,8 @@
-"""Move a unit from the hot collection directly to the lake, if its policy has no warm tier.
+"""Move MongoDB documents from the hot collection directly to a Parquet file on S3, if the policy has no warm tier.
 
-Passing through the warm collection would insert and delete each document once more, on every member. The ledger
-records this as a HOT_TO_WARM move whose target is a lake object (`MoveKind.HOT_TO_COLD`), so whatever applies to
-leaving the hot tier applies to it. Its undo is that of any export: the trash returns to the warm collection.
+This avoids inserting and deleting each document once more on every replica. The move is recorded as HOT_TO_WARM with an
+S3 target (`MoveKind.HOT_TO_COLD`), so all rules for leaving the hot tier apply to it. As with any export to S3, an undo
+puts the documents into the warm collection.
 """
 
 from __future__ import annotations
@@ -29,21 +29,24 @@ from tiering.stores.pipe import read_ahead
 
 
 def goes_directly_to_lake(context: MoveContext) -> bool:
-    """Return whether a move skips the warm collection. Once a move has started writing, the answer is fixed."""
+    """Return whether a move writes documents straight to S3, skipping the warm collection.
+
+    Once the move has started writing, the answer no longer changes.
+    """
     if context.record.target or context.record.transition is not Transition.HOT_TO_WARM:
         return context.record.kind is MoveKind.HOT_TO_COLD
     return passes_warm_tier(context.dataset, context.unit, context.now)
 
 
 class DocumentHotToCold(DocumentWarmToCold):
-    """Exports a range of hot documents to the lake."""
+    """Moves one time range of MongoDB documents from the hot collection directly to a Parquet file on S3."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
         """Record the hot collection as the move's source."""
         return DocumentHotToWarm().seal(context)
 
     def export(self, context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-        """Write the hot documents as the unit's file."""
+        """Write the time range's documents from the hot collection to a Parquet file on S3."""
         if has_undone_copy(context):
             # Readers would take these outdated documents for changes to the cold unit.
             remove_copy(context)
@@ -53,7 +56,9 @@ class DocumentHotToCold(DocumentWarmToCold):
             return write_document_file(context, _trash_warm_versions(context, unique_batches), validator)
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Publish the object. The hot documents are moved to the trash afterwards, by `retire_source`."""
+        """Make the uploaded Parquet file visible to queries. `retire_source` later removes the documents from the hot
+        collection.
+        """
         hot = collections.hot_collection_of(context)
         context = collections.prepare_commit(context, hot, collections.read_file_ids, (self.copy, self.verify))
         size_bytes = context.record.documents.copied_bytes
@@ -69,9 +74,9 @@ class DocumentHotToCold(DocumentWarmToCold):
 
 
 def _trash_warm_versions(context: MoveContext, batches: Iterator[RawBatch]) -> Iterator[RawBatch]:
-    """Move each batch's older versions from the warm collection to the trash, then yield the batch.
+    """Yield each batch of hot documents, after moving their older versions out of the warm collection.
 
-    Readers would otherwise prefer the warm versions to those in the new lake file.
+    Otherwise queries would prefer the outdated warm versions to those in the new Parquet file.
     """
     hot = collections.hot_collection_of(context)
     warm = collections.warm_collection_of(context)

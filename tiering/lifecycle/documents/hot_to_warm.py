@@ -1,6 +1,7 @@
-"""HOT_TO_WARM for documents: copy a unit to the warm collection, verify it, commit, then empty the hot range.
+"""Move MongoDB documents to the warm tier: copy a time range, verify it, commit, and then remove the hot documents.
 
-The copy is invisible until the commit, because readers use warm documents only for units that the ledger lists as warm.
+Queries do not see the copy until the commit, because they only read warm documents of time ranges that are recorded as
+moved.
 """
 
 from __future__ import annotations
@@ -23,18 +24,22 @@ from tiering.stores.ledger.trash import is_in_trash
 from tiering.stores.pipe import map_in_background, read_ahead
 
 RECOPIES_MAX = 3
-"""The most times that a copy is redone because documents moved to another unit. Then the move fails."""
+"""How often a copy is repeated because documents changed their time and left the range, before the move fails."""
 
 
 class DocumentHotToWarm(SinglePassTransitionEffects):
     """Moves a range of documents to the warm collection."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the hot collection as the source. Writes cannot be blocked, so retire.py handles later changes."""
+        """Record the hot collection as the move's source. MongoDB writes cannot be blocked, so later changes are
+        handled separately.
+        """
         return context.advance_and_commit(State.SEALED, source=collections.hot_collection_of(context).collection)
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
-        """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
+        """Copy the documents to the warm collection while checking their quality. Remove the copy if the checks
+        fail.
+        """
         validator = DocumentValidator(context)
         try:
             _copy_documents(context, validator)
@@ -43,16 +48,16 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         return validator.report
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Copy the unit's documents without validation."""
+        """Copy the time range's documents to the warm collection, without data quality checks."""
         return _copy_documents(context, None)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Read the whole warm range back and compare it with what was copied.
+        """Read the copied documents back from the warm collection, and compare their checksum with that of the source.
 
-        If a document has left the range meanwhile (its time changed and another unit's move copied it), copy again.
+        If a document's time has changed and the move of another range has taken it, the documents are copied again.
 
         Raises:
-            FingerprintMismatch: the copy differs from the source; both are kept.
+            FingerprintMismatch: The copy differs from the source. Both are kept.
         """
         warm = collections.warm_collection_of(context)
         for attempt in range(RECOPIES_MAX + 1):
@@ -68,9 +73,11 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         return context.mark_verified()
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Make the warm copy authoritative. The hot documents are removed afterwards, by `retire_source`.
+        """Switch queries to the documents in the warm collection. `retire_source` later removes them from the hot
+        collection.
 
-        They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
+        The hot documents are only kept for undo if the warm tier is a separate database, which could be lost or
+        restored on its own.
         """
         warm = collections.warm_collection_of(context)
         context = collections.prepare_commit(
@@ -124,14 +131,16 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
 
 
 def has_undone_copy(context: MoveContext) -> bool:
-    """Return whether the unit's warm range still has the copy of a move that was undone."""
+    """Return whether the warm collection still contains documents from an earlier move of this time range that was
+    undone.
+    """
     location = trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
     with context.stores.warm.transaction("find trash of", str(context.unit), read_only=True) as connection:
         return is_in_trash(connection, "documents", location)
 
 
 def remove_copy(context: MoveContext) -> None:
-    """Delete the warm collection's documents in the time range of a unit that is still hot."""
+    """Delete an uncommitted copy of the time range's documents from the warm collection."""
     target = collections.warm_collection_of(context)
     unit = context.unit
     with collections.hold_lease(context):

@@ -1,7 +1,7 @@
-"""Create the indexes of a dataset's hot and warm collections, and report missing indexes.
+"""Create the indexes of a MongoDB dataset's hot and warm collections, and report missing indexes.
 
-The warm collection gets copies of the application's indexes only to make lookups fast. A copy that moved documents do
-not fit is therefore left out, and never stops a move.
+The application's indexes are copied to the warm collection only to make lookups fast. If the moved documents are
+incompatible with an index, that index is left out, and moves continue.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Read the documents of lake files, and search them for `_id`s.
+"""Read MongoDB documents from the Parquet files on S3, and search those files for `_id`s.
 
-The lake has no index on `_id`, so each file's statistics decide whether its `_id` column is read. ObjectIds grow with
-time and rule out nearly every file; random `_id`s rule out none.
+The files have no index on `_id`, so their min/max statistics are used to skip them. This skips nearly every file for
+ObjectIds, which grow over time, but no file for random `_id`s.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 
 def read_file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterator[RawBatch]:
-    """Verify a lake file's hash and read its documents as raw BSON."""
+    """Verify the hash of a Parquet file on S3, and read its documents as raw BSON."""
     columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
     with lake_file.open_lake_file(stores, record) as file:
         for batch in parquet.read_parquet_batches(file, columns):
@@ -40,9 +40,10 @@ def read_file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> I
 def search_files(
     stores: Stores, records: Sequence[UnitRecord], keys: Collection[bytes], required: Unit | None = None
 ) -> Iterator[tuple[UnitRecord, list[bytes]]]:
-    """Yield the cold units whose files have some of the keys, with those keys.
+    """Search Parquet files for documents by `_id`, and yield each matching file's record with the keys found in it.
 
-    A file that cannot be read must not stop every other move, so it is skipped, unless it is the `required` unit's.
+    An unreadable file is skipped, so that it does not stop all other moves. If it is the file of the time range
+    `required`, the error is raised.
     """
     if not (records and keys):
         return
@@ -64,7 +65,7 @@ def search_files(
 
 @lru_cache(maxsize=16_384)
 def _cached_bounds(location: str) -> list[list[search.Bounds]]:
-    """Return the list in which the caller caches a lake file's `_id` bounds.
+    """Return the list in which the caller caches the minimum and maximum `_id`s of a Parquet file.
 
     The cache is never stale, because the file name includes the content hash.
     """

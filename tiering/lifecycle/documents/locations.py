@@ -1,6 +1,6 @@
-"""Locate a dataset's MongoDB collections and survey the units in them. Read-only.
+"""Find a dataset's hot and warm MongoDB collections, and count their documents per time range. This module only reads.
 
-Separate from collections.py, so that readers and the planner do not import the copy code.
+It is separate from collections.py so that queries and planning do not import the code for copying.
 """
 
 from __future__ import annotations
@@ -27,18 +27,20 @@ if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
 
 COUNT_QUERY_RANGE = timedelta(days=10)
-"""The range of one count query. One query per unit would mean thousands; a single one would be an unbounded scan."""
+"""The period that one MongoDB count query covers, as a compromise between thousands of queries and one huge scan."""
 
 SMALL_DOCUMENTS_MAX = 20_000
-"""A routine survey counts all documents of a collection up to this size."""
+"""The number of documents up to which a collection is counted exactly during planning, rather than estimated."""
 
 DUE_COUNTED_MAX = 200_000
-"""In larger collections, due units are counted exactly, oldest first, until this many documents are reached."""
+"""The number of documents due to be moved that are counted exactly in a large collection. The rest are estimated."""
 
 
 @dataclass(frozen=True, slots=True)
 class DatasetCollection:
-    """A dataset's collection: its server, its name and its time field."""
+    """A MongoDB collection together with its time field, with methods to read and count the documents of a time
+    range.
+    """
 
     documents: MongoDatabase
     collection: str
@@ -46,25 +48,27 @@ class DatasetCollection:
     scratch_dir: Path | None = None
 
     def read(self, unit: Unit) -> Iterator[RawBatch]:
-        """Read the unit's documents in batches of raw BSON."""
+        """Read the documents of one time range, in batches of raw BSON."""
         return self.documents.read(self.collection, self.time_field, unit.begin, unit.end)
 
     def read_parallel(self, unit: Unit) -> Iterator[RawBatch]:
-        """Like `read`, but unordered: the two halves of the unit's range are read in parallel."""
+        """Read the documents of one time range in no particular order, fetching both halves of the range in
+        parallel.
+        """
         return read_ahead(
             *(self.documents.read(self.collection, self.time_field, *half) for half in _split_range(unit))
         )
 
     def read_undated(self) -> Iterator[RawBatch]:
-        """Read the documents that belong to no unit."""
+        """Read the documents that have no valid timestamp."""
         return self.documents.read_matching(self.collection, self.time_field.undated_filter())
 
     def count(self, unit: Unit) -> int:
-        """Count the unit's documents."""
+        """Count the documents in one time range."""
         return self.documents.count(self.collection, self.time_field, unit.begin, unit.end)
 
     def read_ids(self, unit: Unit) -> KeySet:
-        """Read the `_id`s of the unit's documents."""
+        """Read the `_id`s of the documents in one time range."""
         halves = (self.documents.read_ids(self.collection, self.time_field, *half) for half in _split_range(unit))
         return KeySet(self.scratch_dir, chain.from_iterable(read_ahead(*halves)))
 
@@ -85,7 +89,10 @@ def warm_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:
 
 
 def list_hot_units(stores: Stores, dataset: Dataset, *, is_routine: bool) -> tuple[list[Residence], datetime | None]:
-    """Return the units with hot documents, and the newest timestamp. Sizes follow from the mean document size."""
+    """List the time ranges that have documents in the hot collection, and return them with the newest timestamp.
+
+    Their sizes are estimated from the mean document size.
+    """
     place = hot_collection(stores, dataset)
     if (newest := place.documents.newest_time(place.collection, place.time_field)) is None:
         return [], None
@@ -102,9 +109,10 @@ def list_hot_units(stores: Stores, dataset: Dataset, *, is_routine: bool) -> tup
 
 
 def _estimate_by_unit(place: DatasetCollection, dataset: Dataset, total: int, newest: datetime) -> dict[Unit, int]:
-    """Estimate the document count of each non-empty unit, finding each unit with one index lookup.
+    """Estimate the number of documents in each non-empty time range, using one index lookup per range.
 
-    The oldest due units are counted exactly. The rest of `total` is spread over the other units.
+    The oldest ranges that are due to be moved are counted exactly. The rest of `total` is spread evenly over the other
+    ranges.
     """
     # The system clock is safe here: the cutoff decides only which counts are exact, not which units move.
     cutoff = hot_cutoff(dataset, newest, datetime.now(UTC))
@@ -126,9 +134,11 @@ def _estimate_by_unit(place: DatasetCollection, dataset: Dataset, total: int, ne
 def survey_hot(
     stores: Stores, dataset: Dataset, *, is_routine: bool
 ) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
-    """Return the units with hot documents, the number of documents waiting per unit, and the newest timestamp.
+    """Return a collection's hot time ranges, the number of documents waiting to be moved per range, and the newest
+    timestamp.
 
-    For a cold unit, documents still in the warm collection also count as waiting: they changed during the export.
+    For a range that is already on S3, documents in the warm collection count as waiting too, because they changed
+    during the export.
     """
     residences, newest = list_hot_units(stores, dataset, is_routine=is_routine)
     waiting_counts = Counter({residence.unit: residence.row_count for residence in residences})
@@ -146,7 +156,7 @@ def survey_hot(
 
 
 def count_by_unit(place: DatasetCollection, dataset: Dataset, until: datetime = LATEST) -> Counter[Unit]:
-    """Count the documents of each non-empty unit, oldest first. Gaps are skipped through the index."""
+    """Count the documents in each non-empty time range, oldest first. The time index is used to skip empty periods."""
     counts = Counter[Unit]()
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)
     while at is not None and at < until:

@@ -1,6 +1,6 @@
-"""Merge documents that were inserted or changed after their unit was moved into that unit (MERGE).
+"""Merge MongoDB documents into a time range that was moved before they were inserted or changed.
 
-The newer version wins, unless that would lose data of the older one (guard.py).
+The newer version of a document wins, unless that would lose data of the older version (see guard.py).
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 
 
 class DocumentMerge(CheckedTransitionEffects):
-    """Builds a unit's next generation from its copy and its late documents."""
+    """Adds newly written MongoDB documents to a time range that is already in the warm or cold tier."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
         """Record the source: the late documents are in the hot collection."""
         return DocumentHotToWarm().seal(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:
-        """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
+        """Run the data quality checks on the newly written documents.
+
+        This happens before the copy, because a merge overwrites documents that queries can already see.
+        """
         validator = DocumentValidator(context)
         sources = [collections.hot_collection_of(context)]
         unit = context.stores.ledger.unit(context.dataset.name, context.unit.begin)
@@ -51,7 +54,9 @@ class DocumentMerge(CheckedTransitionEffects):
         return report
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Write the late documents over those of a warm or expired unit, or write the next file of a cold unit."""
+        """Write the new documents to the warm collection or, if the time range is on S3, write a new merged Parquet
+        file.
+        """
         old_copy = context.unit_record()
         if old_copy.tier is Tier.COLD:
             readable.require_readable(context.stores, old_copy, context.now)
@@ -70,7 +75,7 @@ class DocumentMerge(CheckedTransitionEffects):
         return context.advance_and_commit(State.COPIED)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Read the whole merged unit back."""
+        """Read the merged time range back in full, to verify its Parquet file or to measure its warm documents."""
         if context.unit_record().tier is Tier.COLD:
             return warm_to_cold.DocumentWarmToCold().verify(context)
         # `copy` has already verified each batch. This pass only measures the merged unit for the ledger.
@@ -86,7 +91,7 @@ class DocumentMerge(CheckedTransitionEffects):
         )
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Make the merged unit authoritative."""
+        """Record the merged copy as the valid copy of the time range, so that queries use it."""
         old_copy = context.unit_record()
         record = context.record
         hot = collections.hot_collection_of(context)
@@ -119,10 +124,11 @@ class DocumentMerge(CheckedTransitionEffects):
 
 
 def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: ReplacementGuard) -> Iterator[RawBatch]:
-    """Yield each document of a cold unit once, preferring the hot version, then the warm one, then the old file's.
+    """Yield the documents for a merged Parquet file, taking each `_id` from the hot tier, else the warm tier, else the
+    old file.
 
-    Documents of the old file that have moved to another unit are omitted. A document that is both hot and warm is
-    removed from the warm collection here, or it would reappear when the hot version is retired.
+    Documents of the old file that now belong to another time range are omitted. A document that is in both collections
+    is removed from the warm one, or it would reappear when the hot version is removed.
     """
     seen_ids = KeySet(context.stores.scratch_dir)
     hot = collections.hot_collection_of(context)
