@@ -1,4 +1,7 @@
-"""The interfaces that each kind of move implements. steps.py calls one step at a time, under the move's lease."""
+"""The interfaces that each kind of move, such as hot to warm, implements.
+
+steps.py calls their methods one step at a time, while it holds the move's lock.
+"""
 
 from __future__ import annotations
 
@@ -17,36 +20,40 @@ class SourceChanged(TransientError):
 
 
 class TransitionEffects(Protocol):
-    """The steps that carry out one kind of move for one kind of dataset.
+    """The steps that carry out one kind of move for one kind of dataset, such as moving a table's rows to S3.
 
-    Each method advances the move to its step's state through `context`, and returns the new record. It may be killed
-    at any point and is then called again, so it records a target before writing it.
+    Each method saves the move's new state through `context`, and returns the updated record. A method may be killed at
+    any point and then called again, so it must record where it will write before it writes there.
     """
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the source and, where the store allows it, block writes to it. Advances to SEALED."""
+        """Record where the rows come from and, if the database allows it, block writes to them. The move becomes
+        SEALED.
+        """
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Make the new copy, which no reader sees yet. Advances to COPIED."""
+        """Write the new copy of the rows, which queries do not see yet. The move becomes COPIED."""
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Compare the copy with its source. Advances to VERIFIED, or raises VerificationError."""
+        """Compare the new copy with its source. The move becomes VERIFIED, or VerificationError is raised."""
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Make the copy authoritative and trash what it supersedes, in one transaction. Advances to COMMITTED."""
+        """Switch queries to the new copy and set the old copy aside for undo, in one transaction. The move becomes
+        COMMITTED.
+        """
 
 
 @runtime_checkable
 class CheckedTransitionEffects(TransitionEffects, Protocol):
-    """A transition that puts rows in a new place, and therefore validates their quality between seal and copy."""
+    """The steps of a move that runs data quality checks as a separate step, before it copies the rows."""
 
     def check(self, context: MoveContext) -> CheckpointReport:
-        """Run the checkpoint. Writes nothing."""
+        """Run the data quality checks on the rows to be moved, without writing anything."""
 
 
 @runtime_checkable
 class SinglePassTransitionEffects(TransitionEffects, Protocol):
-    """A transition that reads its rows only once, and validates them while it copies them."""
+    """The steps of a move that reads its rows only once, and runs the data quality checks while it copies them."""
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Check data quality while copying, and keep the copy if the check passes.

@@ -29,7 +29,9 @@ class ExplainedPlans:
 
 @dataclass(frozen=True, slots=True)
 class UnitExplanation:
-    """Where a unit is, and when it moves next. The fields are the keys of `tiering explain --json`."""
+    """Where the rows of one time range are, and when they move next. The fields are the keys of `tiering explain
+    --json`.
+    """
 
     unit: str
     tier: Tier
@@ -84,7 +86,9 @@ def explain_plans(stores: Stores, datasets: Iterable[Dataset], now: datetime, *,
 def explain_dataset(
     settings: Settings, stores: Stores, dataset: Dataset, now: datetime, only_unit: Unit | None, *, with_placement: bool
 ) -> DatasetExplanation:
-    """Explain one unit of a tiered dataset, or all of them."""
+    """Describe where each time range of a dataset is stored and when it moves next, optionally for `only_unit`
+    alone.
+    """
     plans = saved_plans.make_plans(stores, [dataset], now)
     (survey,) = plans.surveyed
     notes = saved_plans.find_dataset_notes(stores, dataset)

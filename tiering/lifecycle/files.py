@@ -1,8 +1,9 @@
-"""ARCHIVE and EXPIRE for files datasets: move a bucket's objects between storage classes, unit by unit.
+"""Change the S3 storage class of an application's files as they age, and expire them, one time range at a time.
 
-A unit consists of the objects created in its time range. An object keeps its key; its class is changed by a copy onto
-itself, conditional on the ETag recorded when the unit was sealed. An object that is overwritten or deleted meanwhile is
-skipped: an overwritten object is a new one, in the unit of its new date. Only the sweep deletes expired objects.
+An object belongs to the time range in which it was created, and always keeps its key. Its class is changed by copying
+it onto itself, on condition that its ETag has not changed since the move began. An object that is overwritten or
+deleted meanwhile is skipped. An overwritten object counts as new, and belongs to the range of its new date. Expired
+objects are only deleted by the cleanup job.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PARALLEL_REQUESTS = 8
-"""Concurrent requests per move. A class change costs a round trip and almost no CPU."""
+"""The number of concurrent S3 requests per move. Changing a storage class takes a round trip but almost no CPU."""
 
 CHUNK_SIZE = 400
-"""Objects recorded per transaction, and so the most work that a crash can repeat."""
+"""The number of S3 objects whose progress is saved per transaction, which limits the work repeated after a crash."""
 
 ONE_CHUNK_MAX = 1 << 20
 """SeaweedFS stores smaller objects in one chunk, and then LIST and HEAD report the same ETag."""
@@ -54,9 +55,10 @@ R = TypeVar("R")
 
 
 def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
-    """Return the location of every unit of a files dataset, and the creation time of its newest object. Read-only.
+    """Return the status of each time range in a dataset of files, and the creation time of its newest object.
 
-    A unit has the class of its warmest object, so an object that reappears in an older unit is moved too.
+    A range counts as being in the storage class of its warmest object, so an object that reappears in an old range is
+    moved too.
     """
     objects = list_objects_by_unit(stores, dataset)
     moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
@@ -90,7 +92,7 @@ def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], dat
 
 
 def backed_up_at(dataset: Dataset, tier: Tier, backup_times: Mapping[tuple[str, str], datetime]) -> datetime | None:
-    """Return the start of the newest backup that covers a tier. Hot and warm may share a server ("main")."""
+    """Return the start time of the newest backup of the database or bucket that stores one tier of a dataset."""
     store = str(store_to_back_up(dataset, tier))
     start_times = []
     for (name, server), started_at in backup_times.items():
@@ -121,7 +123,7 @@ def _build_residence(
 
 
 def list_objects_by_unit(stores: Stores, dataset: Dataset, name_prefix: str = "") -> dict[datetime, list[ObjectRecord]]:
-    """List the dataset's objects by the start of their unit, each with its original creation time."""
+    """List a dataset's S3 objects with their original creation times, grouped by the start of their time range."""
     bucket = stores.files.bucket
     prefix = dataset.prefix + name_prefix
     with stores.warm.transaction("list objects of", dataset.name, read_only=True) as connection:
@@ -159,10 +161,10 @@ def _build_object_record(bucket: str, dataset: Dataset, begin: datetime, stat: O
 
 
 class FileTransition(TransitionEffects):
-    """Changes the storage class of a unit's files, or expires them."""
+    """Changes the S3 storage class of the files that were created in one time range, or expires those files."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the unit's current objects and their target storage class."""
+        """Record which S3 objects the time range contains now, and which storage class they should get."""
         stores = context.stores
         dataset = context.dataset
         if not stores.files.is_versioned():
@@ -192,7 +194,9 @@ class FileTransition(TransitionEffects):
             )
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
+        """Change the storage class of each S3 object that does not have the target class yet. A retry continues with
+        the rest.
+        """
         if context.record.transition is Transition.EXPIRE:
             return context.advance_and_commit(State.COPIED)
         target_class = context.record.class_change.storage_class
@@ -241,10 +245,10 @@ class FileTransition(TransitionEffects):
         return context.mark_verified(row_count=len(kept_objects), bytes_after=size)
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Record the unit's class and tier, or its expiry.
+        """Record the new storage class and tier of the time range's files, or record that they have expired.
 
         Raises:
-            HeldError: the unit would expire but is under legal hold; nothing was changed.
+            HeldError: The files would expire but are under legal hold. Nothing was changed.
         """
         from tiering.lifecycle.move_context import require_no_hold  # a slow import, which `survey` must not pay for
 
@@ -273,7 +277,9 @@ class FileTransition(TransitionEffects):
 
 
 def _choose_classes(context: MoveContext, objects: Iterable[ObjectRecord]) -> tuple[StorageClass, StorageClass]:
-    """Return the unit's current and target storage class. They are equal if no change is due."""
+    """Return the current and the target S3 storage class of a time range's files. They are equal if no change is
+    due.
+    """
     current_class = _warmest_class(objects)
     if current_class is None:
         record = context.stores.ledger.unit(context.dataset.name, context.unit.begin)
@@ -313,7 +319,7 @@ def _refresh_etag(
 
 
 def _change_class(context: MoveContext, record: ObjectRecord, target_class: StorageClass) -> ObjectRecord | None:
-    """Change one object's class. Return None if the object was deleted or replaced."""
+    """Change the storage class of one S3 object. Return None if the object was deleted or replaced meanwhile."""
     try:
         stat = context.stores.files.change_class(record.key, target_class, record.etag, keep_source=True)
     except (errors.CommitConflict, errors.NotFound):

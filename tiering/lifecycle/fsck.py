@@ -1,7 +1,7 @@
-"""Read-only consistency check of the ledger, PostgreSQL, Iceberg, the bucket and the audit chain.
+"""`tiering fsck`: check that Tiering's metadata matches the databases, Iceberg and S3, and verify the audit trail.
 
-A finding is reported only if a second pass confirms it, so that a move in progress is not mistaken for damage. A part
-that cannot be read is itself a finding, and the check goes on.
+The check only reads. It reports a problem only if a second pass confirms it, so that a move in progress is not mistaken
+for damage. If something cannot be read, that is reported as a problem and the check continues.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres import partitions
 
 STALE_AFTER = timedelta(days=1)
-"""A move that has not advanced for this long is stuck: any schedule would have resumed it."""
+"""The time without progress after which a move is reported as stuck, because any schedule would have resumed it."""
 
 _LEDGER = "ledger"
 _LAKE = "lake"
@@ -51,18 +51,18 @@ _TABLES = "PostgreSQL"
 _DOCUMENTS = "MongoDB"
 
 Progress = Callable[[str, int, int], None]
-"""Called with (dataset, done, total)."""
+"""A callback that receives the dataset's name, the number of time ranges checked so far, and their total number."""
 
 
 @dataclass(frozen=True, slots=True)
 class FsckResult:
-    """The result of a check.
+    """The result of the consistency check `tiering fsck`.
 
     Attributes:
-        findings: differences and notes, in order.
-        units, objects: the number of ledger units and bucket objects that were checked.
-        rows: the number of rows that were counted or read (deep check only).
-        not_checked: what the check leaves out, even if it has no finding.
+        findings: The problems and informational notes, in order.
+        units, objects: The numbers of time ranges and S3 objects that were checked.
+        rows: The number of rows that were counted or read. Only `--deep` does this.
+        not_checked: Descriptions of what the check did not cover.
     """
 
     findings: tuple[FsckFinding, ...]
@@ -73,12 +73,12 @@ class FsckResult:
 
     @property
     def is_clean(self) -> bool:
-        """Whether all findings are only notes."""
+        """Whether the consistency check found no problems, apart from informational notes."""
         return all(finding.is_note for finding in self.findings)
 
     @property
     def is_complete(self) -> bool:
-        """Whether everything could be read."""
+        """Whether the consistency check could read every database and file that it tried to."""
         return all(finding.code is not FindingCode.UNREADABLE for finding in self.findings)
 
 
@@ -90,13 +90,13 @@ def run_fsck(
     skips_mongo: bool = False,
     progress: Progress = lambda *_: None,
 ) -> FsckResult:
-    """Check all datasets. With `deep`, also count every warm unit's rows and read every lake object in full.
+    """Check that Tiering's metadata matches the stored data of all datasets.
 
-    Warm copies are only counted, because the ledger has no fingerprint of them. With `skips_mongo`, collections are
-    checked only in the ledger and the lake.
+    With `deep`, also count the rows in the warm tier and read every Parquet file completely. Warm rows are only
+    counted, because no checksum is stored for them. With `skips_mongo`, MongoDB is not contacted.
 
     Raises:
-        TieringError: the ledger cannot be read, so there is nothing to compare with.
+        TieringError: The metadata database cannot be read, so there is nothing to compare with.
     """
     datasets = [d for d in stores.policies.datasets if d.is_tiered and d.has_rows]
     divergences = () if stores.is_reconciling else marks.find_divergences(stores)
@@ -150,7 +150,9 @@ def _find_policy_edit(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]
 
 
 class _FsckReader:
-    """Runs the parts of a check, and turns their errors into findings."""
+    """Runs the individual checks of `tiering fsck`, and reports their exceptions as findings instead of raising
+    them.
+    """
 
     def __init__(self, skipped_stores: list[str]) -> None:
         self.unreachable: dict[str, FsckFinding] = {}
@@ -162,9 +164,10 @@ class _FsckReader:
         return store not in self.unreachable and store not in self._skipped_stores
 
     def check(self, store: str, subject: str, part: Callable[[], Iterable[FsckFinding]]) -> list[FsckFinding]:
-        """Run one part of the check against `store`, and return its findings, including errors.
+        """Run one consistency check that reads the database or bucket `store`, and return its findings, including any
+        errors.
 
-        An unreachable store is reported once and skipped from then on.
+        An unreachable database or bucket is reported once, and skipped from then on.
         """
         findings: list[FsckFinding] = []
         try:
@@ -180,7 +183,7 @@ class _FsckReader:
 
 @dataclass(frozen=True, slots=True)
 class _DatasetCheck:
-    """Compares the ledger's records of one dataset with its tables, collections and lake files."""
+    """Compares Tiering's metadata for one dataset with the actual tables, collections and Parquet files."""
 
     stores: Stores
     dataset: Dataset
@@ -189,7 +192,9 @@ class _DatasetCheck:
     is_diverged: bool
 
     def run(self) -> tuple[list[FsckFinding], tuple[int, int]]:
-        """Make one pass. Return the findings, and the number of units and objects checked."""
+        """Check the dataset once. Return the findings, and the numbers of time ranges and S3 objects that were
+        checked.
+        """
         stores = self.stores
         name = self.dataset.name
         records = stores.ledger.units(name)
@@ -406,7 +411,7 @@ class _DatasetCheck:
             return partitions.relation_exists(connection, item.location)
 
     def _is_object_locked(self, item: TrashRecord) -> bool:
-        """Return whether object lock prevents the sweep from deleting a superseded object."""
+        """Return whether S3 Object Lock prevents the cleanup job from deleting an old Parquet file."""
         if item.store != "lake" or not self.dataset.lock:
             return False
         try:
@@ -423,7 +428,10 @@ def _warm_store(dataset: Dataset) -> str:
 def _check_contents(
     stores: Stores, dataset: Dataset, damaged: set[str], reader: _FsckReader, progress: Progress
 ) -> tuple[list[FsckFinding], int]:
-    """Count the warm copies and read the cold ones. Units with a finding, or in deep archive, are skipped."""
+    """Count a dataset's warm rows and verify its Parquet files. Return the findings and the number of rows.
+
+    Time ranges that are known to be damaged, or are in S3 deep archive, are skipped.
+    """
     records = [r for r in stores.ledger.units(dataset.name) if r.tier is not Tier.EXPIRED]
     if dataset.form is Form.TABLE and records:  # their columns are read from the hot table
         if _TABLES in reader.unreachable:

@@ -1,4 +1,4 @@
-"""The checks of `fsck --deep`: count the rows of a warm unit in pieces, and read cold units on all cores."""
+"""The checks of `tiering fsck --deep`: count the rows in the warm tier, and verify the Parquet files in parallel."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ Track = Callable[[Iterable[pa.RecordBatch]], Iterable[pa.RecordBatch]]
 def start_cold_checks(
     stores: Stores, dataset: Dataset, records: Sequence[UnitRecord], is_wanted: Callable[[], bool]
 ) -> Iterator[dict[Unit, Future[list[FsckFinding]]]]:
-    """Check cold units in the background, in order, until the block ends or `is_wanted` returns False."""
+    """Verify Parquet files in background threads, and yield a future for each time range.
+
+    The checks stop when the `with` block ends or `is_wanted` returns False.
+    """
     free_bytes = 0
     with suppress(OSError):  # each download reports it
         free_bytes = shutil.disk_usage(stores.scratch_dir or tempfile.gettempdir()).free
@@ -66,7 +69,7 @@ def start_cold_checks(
 
 
 def check_warm_contents(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
-    """Compare the number of a warm unit's rows with the ledger."""
+    """Count a time range's rows in the warm tier, and report a mismatch with the recorded count."""
     if dataset.form is Form.DOCUMENTS:
         count = locations.warm_collection(stores, dataset).count(record.unit)
         # An open merge adds documents before its commit. No open move removes any, but one may be about to commit.
@@ -100,7 +103,7 @@ def _compare_row_count(record: UnitRecord, count: int) -> list[FsckFinding]:
 
 
 def _check_cold_contents(stores: Stores, dataset: Dataset, record: UnitRecord, track: Track) -> list[FsckFinding]:
-    """Compare the object's bytes with the ledger's hash, and its rows with the ledger's fingerprint."""
+    """Download a Parquet file, and report if its hash or the checksum of its rows differs from the recorded value."""
     unit = str(record.unit)
     try:
         with open_lake_file(stores, record) as file:
@@ -117,7 +120,7 @@ def _check_cold_contents(stores: Stores, dataset: Dataset, record: UnitRecord, t
 def _fingerprint_differences(
     stores: Stores, dataset: Dataset, expected: Fingerprint, file: IO[bytes], track: Track
 ) -> list[str]:
-    """Compare a lake file's rows or raw documents with the ledger's fingerprint."""
+    """Compute the checksum of the rows or documents in a Parquet file, and list how it differs from `expected`."""
     if dataset.form is Form.DOCUMENTS:
         columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
     else:  # the recorded fingerprint does not cover columns that were added later

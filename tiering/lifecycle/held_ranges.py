@@ -16,13 +16,13 @@ from tiering.stores.opening import Stores
 
 
 def read_holds(stores: Stores, dataset: Dataset) -> DatasetHolds:
-    """Return the holds that protect a dataset now."""
+    """Return the legal holds that currently protect a dataset."""
     with stores.warm.transaction("list holds of", dataset.name, read_only=True) as connection:
         return select_holds(connection, stores.policies, dataset, list_holds(connection))
 
 
 def lock_dataset_holds(stores: Stores, connection: Connection, dataset: Dataset) -> DatasetHolds:
-    """Return the holds that protect a dataset, and block changes to holds until the ledger's transaction ends.
+    """Return the legal holds that protect a dataset, and block changes to any hold until the transaction ends.
 
     A hold that is placed while a deletion commits therefore either stops the deletion or follows it.
     """

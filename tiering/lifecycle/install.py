@@ -1,6 +1,6 @@
-"""Create what a dataset needs: the hot table's companion tables, the warm tables, the `live` view and partitions.
+"""Create the tables, partitions, views and indexes that Tiering needs for each dataset.
 
-Idempotent. Every flow run starts with it, so a new dataset, column or month needs no manual step.
+Installing is safe to repeat. Every flow run starts with it, so a new dataset, column or month needs no manual step.
 """
 
 from __future__ import annotations
@@ -75,22 +75,25 @@ from tiering.stores.postgres.rows.sealed import create_companions
 log = logging.getLogger(__name__)
 
 UNITS_AHEAD = 2
-"""Partitions created beyond the current unit, so that a delayed schedule does not fill the late partition."""
+"""How many future partitions are created in advance, so that a delayed run does not send rows to the default
+partition.
+"""
 
 _IS_INSTALLED = "SELECT FROM pg_tables WHERE schemaname = 'tiering' AND tablename IN ('unit', 'journal')"
 
 
 def install_schemas(stores: Stores, *, repair: bool = False, allowed_publications: Sequence[str] = ()) -> None:
-    """Create the schemas and the write fence, and create or migrate the ledger. Idempotent and safe concurrently.
+    """Create or upgrade Tiering's schemas, metadata tables and write-blocking trigger. This is safe to repeat or run
+    concurrently.
 
-    With `repair`, also recreate tables and triggers that were dropped from a current ledger.
+    With `repair`, also recreate any metadata tables and triggers that were dropped.
 
     Raises:
-        LedgerVersionMismatch: the ledger is newer than this program.
-        NotOwner: the database is a copy, or a store belongs to another installation. Nothing was created.
-        SchemaMismatch: a first installation would add its tables to a publication, or needs a name that is taken.
+        LedgerVersionMismatch: The metadata tables are newer than this program.
+        NotOwner: The database is a copy, or a bucket or MongoDB belongs to another installation. Nothing was created.
+        SchemaMismatch: A first installation would add its tables to a publication, or needs a name that is taken.
             Nothing was created.
-        SettingsError: the hot and warm URLs differ but point to the same database.
+        SettingsError: The hot and warm URLs differ but point to the same database.
     """
     _require_two_databases(stores)
     stores.ownership.require("install")
@@ -114,8 +117,8 @@ def list_databases(stores: Stores) -> list[Postgres]:
 def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) -> None:
     """Check and prepare each database in which Tiering is being installed for the first time.
 
-    Refuse if a reserved name is taken or a publication would include Tiering's tables. Otherwise create the schemas,
-    keeping the ledger off the search path.
+    Refuse if a reserved name is taken, or if a publication would include Tiering's tables. Otherwise create the
+    schemas, and keep the metadata schema off the search path.
     """
     new_databases = []
     for database in list_databases(stores):
@@ -158,7 +161,7 @@ def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) 
 
 
 def install_tables(stores: Stores, allowed_publications: Sequence[str] = ()) -> None:
-    """Run `install_schemas`, and create the missing hot tables of the datasets that have a script."""
+    """Create Tiering's schemas, and create each missing hot table for which the policy file names a SQL script."""
     install_schemas(stores, repair=True, allowed_publications=allowed_publications)
     for dataset in stores.policies.datasets:
         # This must precede the scripts, which would create an empty table in place of the recorded one.
@@ -168,7 +171,10 @@ def install_tables(stores: Stores, allowed_publications: Sequence[str] = ()) -> 
 
 
 def _require_two_databases(stores: Stores) -> None:
-    """Reject two URLs for one database: a unit would be copied onto itself and its only copy retired."""
+    """Raise SettingsError if the hot and warm URLs differ but reach the same database.
+
+    Otherwise a move would copy rows onto themselves, and then remove the only copy.
+    """
     if not stores.is_one_database and _database_identity(stores.hot) == _database_identity(stores.warm):
         raise errors.SettingsError(
             "install",
@@ -196,12 +202,13 @@ def _database_identity(database: Postgres) -> tuple[object, ...]:
 
 
 def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
-    """Create or update the objects that a dataset needs, and return its columns.
+    """Create or update the tables, views and indexes that Tiering needs for a dataset, and return the dataset's
+    columns.
 
     Raises:
-        NotFound: the hot table does not exist.
-        SchemaMismatch: the hot table (hot_table.py) or collection is unsuitable, or a column changed its type.
-        PolicyError: rows have moved under another definition of the dataset, or a name that it needs is taken.
+        NotFound: The hot table does not exist.
+        SchemaMismatch: The hot table or collection is unsuitable, or a column has changed its type.
+        PolicyError: Rows were moved with different key or time settings, or a name that Tiering needs is taken.
     """
     install = select_by_kind(dataset, table=_install_table, documents=_install_collections, files=_install_files)
     return install(stores, dataset, require_definition(stores, dataset))
@@ -323,7 +330,9 @@ def _record_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
 
 
 def evolve_lake_table(stores: Stores, dataset: Dataset) -> None:
-    """Update a table's Iceberg schema to the current columns now, rather than with the next lake file."""
+    """Update a dataset's Iceberg schema to the table's current columns now, instead of when the next file is
+    written.
+    """
     if dataset.form is not Form.TABLE:
         return
     layout = read_layout(stores, dataset)
@@ -336,16 +345,19 @@ def evolve_lake_table(stores: Stores, dataset: Dataset) -> None:
 
 
 def _list_stage_tables(stores: Stores, dataset: Dataset) -> list[tuple[str, str]]:
-    """List the stage tables of open moves. They will become partitions, so schema changes must reach them too."""
+    """List the staging tables of unfinished moves. They will become partitions, so schema changes must apply to them
+    too.
+    """
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     return [(kind, partitions.stage_table(move.unit, kind)) for move in moves for kind in ("rows", "late", "packed")]
 
 
 def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]:
-    """Create the partitions of units that have rows or soon will. Return the units taken from the late partition.
+    """Create the hot table's missing partitions for current, upcoming and already inserted rows.
 
-    Rows in the late partition whose unit has never left the hot tier merely arrived before their partition existed, and
-    are moved into it. The late rows of units that have left stay there until the merge.
+    Rows that arrived before their partition existed are moved into it from the default partition. Return the time
+    ranges for which that happened. Rows whose time range has already left the hot tier stay in the default partition
+    until they are merged.
     """
     if dataset.form is not Form.TABLE or dataset.table or is_dropped(stores, dataset):
         return []

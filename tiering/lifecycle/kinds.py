@@ -1,10 +1,10 @@
-"""`DatasetKind`: what moves, undo, untier, deletes and the sweep do differently for tables, documents and files.
+"""`DatasetKind`, which holds everything that moves, undo and cleanup do differently for tables, documents and files.
 
-The transitions are imported inside methods. A run with nothing due therefore does not load Arrow, and a run that
-handles only tables does not load the MongoDB driver.
+The implementations are imported inside the methods. A run with nothing to do therefore does not load Arrow, and a run
+that only handles tables does not load the MongoDB driver.
 
-Code that the transitions call (install.py, planning/, definitions/, space/) cannot use this module without an import
-cycle. That code has its own variants for each kind, and chooses between them with `select_by_kind`.
+Code that those implementations call (install.py, planning/, definitions/, space/) cannot import this module without a
+cycle. It uses `select_by_kind` instead.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ if TYPE_CHECKING:
 
 
 class DatasetKind:
-    """The operations that differ between tables, documents and files. The defaults are those for files.
+    """The operations that differ between tables, MongoDB collections and files. The defaults are those for files.
 
     Attributes:
-        guarded_steps: the steps that need the high-water marks of `changed_stores` to agree with the ledger.
+        guarded_steps: The steps of a move that must first check that none of the databases it changes was restored.
     """
 
     guarded_steps: tuple[MoveStep, ...] = (MoveStep.COMMIT,)
@@ -59,7 +59,7 @@ class DatasetKind:
         raise NotImplementedError
 
     def load_transitions(self) -> Mapping[Transition, TransitionEffects]:
-        """Import and return the implementation of each transition."""
+        """Import and return the implementation of each kind of move, such as hot to warm."""
         raise NotImplementedError
 
     def effects_of(self, context: MoveContext) -> TransitionEffects:
@@ -67,7 +67,10 @@ class DatasetKind:
         return self.load_transitions()[context.record.transition]
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
-        """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
+        """Return the names of the databases and buckets that a move changes, other than the metadata database.
+
+        All others may be down during the move.
+        """
         return frozenset({LAKE})
 
     def record_stored_columns(self, stores: Stores, dataset: Dataset, actor: str) -> tuple[Column, ...]:
@@ -75,42 +78,54 @@ class DatasetKind:
         return document_columns(dataset)
 
     def require_suite(self, context: MoveContext) -> None:
-        """Raise PolicyError if the data quality suite cannot run. The unit is neither sealed nor quarantined."""
+        """Raise PolicyError if the dataset's data quality rules cannot run. The rows are left untouched."""
 
     def check_conflicts(self, stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool) -> int:
-        """Count the hot rows that must not replace their moved version."""
+        """Count the hot documents that would lose data if they replaced their moved version. This is 0 except for
+        MongoDB.
+        """
         return 0
 
     def prepare_seal(self, context: MoveContext) -> None:
-        """Finish any work that must be complete before a move's first step, the seal."""
+        """Finish any leftover work that must be complete before a new move of the time range starts."""
 
     def retire_source(self, context: MoveContext) -> None:
-        """Hide a committed move's source from readers. If a reader's lock prevents this, the next run does it.
+        """Hide the old copy of a committed move's rows from queries. If a query's lock prevents this, the next run does
+        it.
 
-        The caller has advanced the high-water marks since the commit.
+        The caller must have written a new restore detection marker since the commit.
         """
 
     def retire_leftover_sources(
         self, stores: Stores, dataset: Dataset, now: datetime, owner: str, repeat_commit: Callable[[int], object]
     ) -> int:
-        """Remove source copies that a crash after a move's commit left in another store. Return their number."""
+        """Remove rows that a crash after a move's commit left in the source database. Return the number of such
+        moves.
+        """
         return 0
 
     def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether a committed move of the unit has not yet removed the rows from their old location."""
+        """Return whether a committed move of this time range has not yet removed the rows from their old location."""
         return False
 
     def has_leftover_copy(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether a tiered unit has a second copy that a rewrite would miss. The unit has no open move."""
+        """Return whether a moved time range still has a second copy, which an update or delete would miss.
+
+        The range must have no unfinished move.
+        """
         return self.has_unretired_source(stores, dataset, unit)
 
     def forget_emptied_unit(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
-        """Record in the hot store that a unit without rows has left the ledger."""
+        """Tell the hot database that a time range no longer counts as moved, because all its moved rows were
+        deleted.
+        """
 
     def find_missing_warm_copies(
         self, stores: Stores, dataset: Dataset, warm_records: Sequence[UnitRecord]
     ) -> dict[datetime, str]:
-        """Check warm units in the warm store itself. Return what is missing, by the start of the unit."""
+        """Check that the time ranges recorded as warm really exist. Return a message for each missing one, by its start
+        time.
+        """
         return {}
 
 
@@ -252,12 +267,13 @@ class _DocumentKind(DatasetKind):
         return resolve.check_if_due(stores, dataset, now, owner, is_forced=is_forced)
 
     def prepare_seal(self, context: MoveContext) -> None:
-        """Finish retiring the sources of the unit's earlier moves, whichever run committed them.
+        """Finish removing the source documents of earlier moves of this time range, before a new move starts.
 
-        Retiring removes the documents that equal a move's copy, so it must happen while readers still use that copy.
+        Documents are only removed if they equal the earlier move's copy, so this must happen while that copy is
+        current.
 
         Raises:
-            LeaseHeld: another run is retiring a source; retry.
+            LeaseHeld: Another process is doing this work. Try again.
         """
         ledger = context.stores.ledger
         for earlier in ledger.moves(context.dataset.name, [State.COMMITTED], context.unit.begin):
@@ -312,12 +328,16 @@ class _FileKind(DatasetKind):
 
 
 def kind_of(dataset: Dataset) -> DatasetKind:
-    """Return the `DatasetKind` that handles a dataset: that of tables, documents or files."""
+    """Return the object that implements moves and undo for a dataset, depending on whether it has rows, documents or
+    files.
+    """
     return select_by_kind(dataset, table=_TableKind(), documents=_DocumentKind(), files=_FileKind())
 
 
 def _with_lake(record: MoveRecord, databases: frozenset[str]) -> frozenset[str]:
-    """Add the lake to a move's stores if its source or target is a lake object. An ARCHIVE changes only the lake."""
+    """Add the S3 bucket to `databases` if the move reads or writes a Parquet file. A storage class change needs only
+    the bucket.
+    """
     if record.transition is Transition.ARCHIVE:
         return frozenset({LAKE})
     if is_object_url(record.source) or is_object_url(record.target):

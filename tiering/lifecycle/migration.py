@@ -76,7 +76,7 @@ def end_migration(stores: Stores) -> list[str]:
 
 
 def _record_as_text(stores: Stores, dataset: Dataset, enums: set[str]) -> None:
-    """Record that the columns of some enums stay text, as they always were in the lake."""
+    """Record that the columns with these enum types stay `text` from now on, as they already are in Parquet files."""
     with stores.warm.transaction("record columns of", dataset.name) as ledger:
         take_advisory_lock(ledger, Lock.COLUMNS.format(dataset.name))
         source, columns = known_columns(ledger, dataset.name)

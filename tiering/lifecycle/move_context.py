@@ -1,4 +1,4 @@
-"""`MoveContext`, the context that every step of a move receives, and the helpers that transitions share."""
+"""`MoveContext`, which every step of a move receives, and helpers for computing and comparing checksums."""
 
 from __future__ import annotations
 
@@ -36,12 +36,14 @@ Second = TypeVar("Second")
 
 
 def copy_step_details(state: State) -> MoveDetails:
-    """Return move details that record whether the copy was made in the check step, which ends in SEALED."""
+    """Return the flag to save with a move that says whether its rows were already copied during the data quality
+    check.
+    """
     return MoveDetails(is_copied_at_check=state is State.SEALED or None)
 
 
 def require_no_hold(context: MoveContext, connection: Connection, operation: str = "expire") -> None:
-    """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
+    """Raise HeldError if the time range being moved is under legal hold. New holds wait until this transaction ends."""
     reason = lock_dataset_holds(context.stores, connection, context.dataset).reason_for(context.unit)
     if reason:
         raise errors.HeldError(
@@ -51,10 +53,11 @@ def require_no_hold(context: MoveContext, connection: Connection, operation: str
 
 @dataclass(frozen=True, slots=True)
 class MoveContext:
-    """The context of one step: the leased move, its dataset, the stores and the run's `now`.
+    """Everything that one step of a move needs: the move's record, its dataset, the connections and the current time.
 
     Attributes:
-        read_layout: returns a dataset's columns, cached for a group of moves. If None, every access reads them.
+        read_layout: A function that returns a dataset's columns, cached for a group of moves. If None, the columns are
+            read from the database each time.
     """
 
     stores: Stores
@@ -66,14 +69,14 @@ class MoveContext:
 
     @property
     def unit(self) -> Unit:
-        """The unit being moved."""
+        """The time range of rows that is being moved."""
         return self.record.unit
 
     def unit_record(self, *tiers: Tier) -> UnitRecord:
-        """Read the unit's current ledger record.
+        """Read the record of where this time range is currently stored.
 
         Raises:
-            NotFound: the unit is not in the ledger, or not in any of the given tiers.
+            NotFound: The time range has no record, or is not in one of the given tiers.
         """
         record = self.stores.ledger.unit(self.dataset.name, self.unit.begin)
         if record is None or (tiers and record.tier not in tiers):
@@ -91,7 +94,10 @@ class MoveContext:
         return record
 
     def row_count_before(self) -> int | None:
-        """Return the row count of the preceding unit, if it passed its checkpoint. None except for HOT_TO_WARM."""
+        """Return the row count of the previous time range, which the data quality checks compare with.
+
+        Return None if that range did not pass its checks, or if this move is not from hot to warm.
+        """
         if self.record.transition is not Transition.HOT_TO_WARM:
             return None
         with self.stores.warm.transaction("count rows before", str(self.unit)) as connection:
@@ -102,33 +108,39 @@ class MoveContext:
         return replace(self, record=record)
 
     def advance(self, connection: Connection, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
-        """Advance the move in the transaction that holds the step's effects."""
+        """Save the move's new state in the caller's transaction, so that it commits together with the step's
+        changes.
+        """
         return self.stores.ledger.advance(connection, self.record, state, **update)
 
     def advance_and_commit(self, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
-        """Advance the move in its own transaction."""
+        """Save the move's new state in a transaction of its own."""
         return self.stores.ledger.advance_and_commit(self.record, state, **update)
 
     def seal_unit(self, unit: UnitRecord) -> MoveRecord:
-        """Advance the move to SEALED with a unit's current copy as its source."""
+        """Record the time range's current copy as the source of the move, and set the move's state to SEALED."""
         return self.advance_and_commit(
             State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
         )
 
     def mark_verified(self, **update: Unpack[MoveUpdate]) -> MoveRecord:
-        """Advance the move to VERIFIED and count the verification as a passed checkpoint."""
+        """Set the move's state to VERIFIED, and add one to its count of passed checks."""
         update["checkpoints_passed"] = self.record.checkpoints_passed + 1
         return self.advance_and_commit(State.VERIFIED, **update)
 
     @contextmanager
     def commit(self) -> Iterator[Connection]:
-        """Open the transaction that commits the move, in the ledger's database and with a short lock timeout."""
+        """Open the transaction that commits the move, in the metadata database and with a short lock timeout."""
         with self.stores.warm.transaction("commit", str(self.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             yield connection
 
     @contextmanager
     def hot_transaction(self, ledger_connection: Connection) -> Iterator[Connection]:
-        """Yield a transaction of the hot database: the ledger's own if possible, or else one that commits before it."""
+        """Yield a transaction in the hot database.
+
+        If that is also the metadata database, this is the caller's transaction. Otherwise it is a separate one that
+        commits first.
+        """
         if self.stores.is_one_database:
             yield ledger_connection
         else:
@@ -136,10 +148,8 @@ class MoveContext:
                 yield connection
 
     def columns(self) -> tuple[Column, ...]:
-        """Return the columns that the hot table currently has.
-
-        Raises:
-            IncompatibleColumns: a type changed in a way that the stored data cannot follow.
+        """Return the current columns of the hot table. Raise IncompatibleColumns if a type no longer fits the moved
+        rows.
         """
         return self._layout().require_compatible()
 
@@ -153,17 +163,21 @@ class MoveContext:
         return columns.record_layout(self.stores, self.dataset, self.owner)
 
     def audit(self, connection: Connection, action: str, **details: object) -> None:
-        """Append to the audit trail, in the commit's transaction."""
+        """Add a record about this move to the audit trail, in the caller's transaction."""
         details |= {"move_id": self.record.move_id, "generation": self.unit.generation}
         units.append_audit(connection, self.owner, action, self.dataset.name, self.unit.begin, details)
 
     def record_trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
-        """Record a superseded copy for the sweep, in the commit's transaction."""
+        """Record an old copy of the rows, which is kept for undo until the cleanup job deletes it, in the caller's
+        transaction.
+        """
         keep_until = self.record.expiry.keep_until
         self.stores.ledger.put_trash(connection, self.record, store, location, size_bytes, self.now, keep_until)
 
     def trash_partition(self, connection: Connection, unit: UnitRecord, kind: str) -> None:
-        """Detach a unit from the warm table and trash it, in the commit's transaction. `kind` ends the trash name."""
+        """Detach a time range's partition from the warm table and keep it for undo. `kind` is the suffix of its new
+        name.
+        """
         name = partitions.trash_table(self.unit, self.record.move_id, kind)
         location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
         # A compressed chunk of TimescaleDB goes to the trash uncompressed.
@@ -172,7 +186,9 @@ class MoveContext:
 
 
 def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Column, ...]:
-    """Return the columns to fingerprint: the dataset's `fingerprint` list plus its key, or all by default."""
+    """Return the columns that checksums cover: all by default, or else the key and the columns in the `fingerprint`
+    setting.
+    """
     if not dataset.fingerprint:
         return columns
     return tuple(c for c in columns if c.name in dataset.fingerprint or c.name in dataset.key)
@@ -186,10 +202,10 @@ def fingerprint_relation(
     subject: str,
     version: int = FINGERPRINT_VERSION,
 ) -> Fingerprint:
-    """Compute a relation's fingerprint inside PostgreSQL: one scan in pieces, independent of the COPY decoders.
+    """Compute the checksum of a table's rows inside PostgreSQL, independently of Tiering's own COPY decoder.
 
     Raises:
-        CommitConflict: the table changed meanwhile.
+        CommitConflict: The table changed during the scan.
     """
     from tiering.stores.postgres import fingerprint as pghash  # imports Arrow and numba
 
@@ -201,12 +217,12 @@ def fingerprint_relation(
 def sum_piece_fingerprints(
     split: SplitRelation, hash_piece: Callable[[Connection, sql.Composable], Fingerprint]
 ) -> Fingerprint:
-    """Hash each piece of a relation in its own transaction, and add up the results."""
+    """Compute the checksum of a large table by hashing each part in its own transaction and adding up the results."""
     return reduce(operator.add, split.map("fingerprint", hash_piece, lambda fingerprint: fingerprint.row_count))
 
 
 def require_equal_fingerprints(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
-    """Raise FingerprintMismatch, listing the differences, if a copy does not equal its source."""
+    """Raise FingerprintMismatch, listing the differences, if the checksum of a copy differs from that of its source."""
     differences = source.differences(copy)
     if differences:
         raise errors.FingerprintMismatch(
@@ -219,9 +235,10 @@ def require_equal_fingerprints(subject: str, source: Fingerprint, copy: Fingerpr
 
 
 def require_no_lost_rows(context: MoveContext, old_copy: UnitRecord, row_count: int) -> None:
-    """Raise FingerprintMismatch if a move has found fewer rows in a copy than the ledger has, unless it is forced.
+    """Raise FingerprintMismatch if a move found fewer rows in the stored copy than were recorded, unless the move is
+    forced.
 
-    Its commit would record the lower count, which hides the loss from `fsck`.
+    Otherwise the commit would record the lower count, and `tiering fsck` would not notice the loss.
     """
     if row_count < old_copy.row_count and not context.record.forced_because:
         cause = f"the stored copy has {plural(row_count, 'row')}, but Tiering recorded {old_copy.row_count:,}"

@@ -1,7 +1,8 @@
-"""During a move, hide older versions of the moved documents that are in other units' lake files.
+"""When MongoDB documents are moved, hide their older versions in the Parquet files of other time ranges.
 
-Suppose that a cold document is written again with a time in a different unit. The new version hides the old one only
-while it is hot, so the old one must be marked as superseded before the new one is moved.
+An application can write a document again, with a different time, after the document was moved to S3. The new version
+only hides the old one while it is in the hot tier. The old version must therefore be marked as replaced before the new
+version is moved.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from tiering.stores.ledger.superseded import put_superseded
 
 
 def hide_in_other_files(context: MoveContext) -> None:
-    """Mark older versions of this unit's hot documents in other cold units as superseded.
+    """Find older versions of the documents being moved in the Parquet files of other time ranges, and mark them as
+    replaced.
 
-    The next merge of each of those units drops the marked versions.
+    The next merge of each of those ranges removes the marked versions from its file.
     """
     stores = context.stores
     dataset = context.dataset
@@ -41,7 +43,9 @@ def hide_in_other_files(context: MoveContext) -> None:
 
 
 def _mark_superseded(context: MoveContext, record: UnitRecord, keys: Sequence[bytes]) -> None:
-    """Mark a cold unit's documents as superseded if a hot, and thus newer, version has a time outside the unit."""
+    """Mark documents in a Parquet file as replaced if their newer version in the hot tier has a time outside the file's
+    range.
+    """
     hot = locations.hot_collection(context.stores, context.dataset)
     unit = record.unit
     for batch in hot.documents.find_batches(hot.collection, keys):

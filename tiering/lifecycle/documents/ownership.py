@@ -1,8 +1,8 @@
-"""Distinguish a dataset's warm, trash and rehydrated collections from application collections with such names.
+"""Tell the MongoDB collections that Tiering created apart from application collections with similar names.
 
-The collections that Tiering creates have a marker index. Those of earlier releases, or of a restore without indexes,
-are recognized by the ledger or by the time index of the warm collection, and get the marker at the next installation
-(docs/internals/ownership.md).
+Tiering labels its collections with a special marker index. Older releases did not, and a restore may omit indexes. Such
+collections are recognized from Tiering's metadata or from their time index, and get the marker at the next install. See
+docs/internals/ownership.md.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ BOOKKEEPING_COLLECTIONS = ("tiering_heartbeat", "tiering_untier", "tiering_marks
 
 @dataclass
 class CollectionOwnership:
-    """The existing collections with names that Tiering would use, divided into its own and the application's.
+    """The existing MongoDB collections with names that Tiering would use, divided into Tiering's and the application's.
 
     Attributes:
-        is_installed: the dataset has been installed before.
-        needs_markers: Tiering created the warm collection, but it has no marker.
+        is_installed: Whether the dataset has been installed before.
+        needs_markers: Whether Tiering created the warm collection, but has not given it the marker index yet.
     """
 
     is_installed: bool
@@ -52,7 +52,10 @@ def read_ownership(stores: Stores, dataset: Dataset) -> CollectionOwnership:
 def survey_collections(
     hot: MongoDatabase, warm: MongoDatabase, dataset: Dataset, recorded_names: Collection[str], is_installed: bool
 ) -> CollectionOwnership:
-    """Classify collections like `read_ownership`, with the ledger's collection names passed as `recorded_names`."""
+    """Divide the collections named after a dataset into Tiering's and the application's.
+
+    `recorded_names` are the collection names that appear in Tiering's metadata tables.
+    """
     ownership = CollectionOwnership(is_installed)
     warm_name = f"warm_{dataset.name}"
     trash_pattern = TRASH_COLLECTION.format(dataset=dataset.name)
@@ -86,9 +89,10 @@ def survey_collections(
 
 
 def require_tierable_collection(stores: Stores, dataset: Dataset) -> CollectionOwnership:
-    """Check that a collection can be tiered, and return the result of `read_ownership`.
+    """Check that Tiering can move a collection's documents, and return which related collections belong to Tiering.
 
-    Raise PolicyError if the application uses a name that Tiering needs, and SchemaMismatch for a blocking obstacle.
+    Raise PolicyError if the application uses a name that Tiering needs, or SchemaMismatch if the collection is
+    unsuitable.
     """
     from tiering.stores.mongo.obstacles import find_obstacles  # an installation of tables does not need the driver
 
@@ -101,7 +105,9 @@ def require_tierable_collection(stores: Stores, dataset: Dataset) -> CollectionO
 
 
 def mark_collections(stores: Stores, dataset: Dataset, ownership: CollectionOwnership) -> None:
-    """Create the warm collection, or add the marker to the dataset's collections that lack it."""
+    """Create the dataset's warm collection, or add the index that labels Tiering's collections wherever it is
+    missing.
+    """
     if ownership.needs_markers:
         # The warm collection is marked last, so `needs_markers` is still set after a killed run.
         for server, name in reversed(ownership.own):
@@ -111,7 +117,7 @@ def mark_collections(stores: Stores, dataset: Dataset, ownership: CollectionOwne
 
 
 def looks_like_ours(server: MongoDatabase, name: str) -> bool:
-    """Guess, without the ledger, whether some installation of Tiering created a collection."""
+    """Guess from a MongoDB collection's name and indexes whether an installation of Tiering created it."""
     if name in BOOKKEEPING_COLLECTIONS:
         return True
     if not re.match(r"(warm|trash|rehydrated|stage_rehydrated)_", name):

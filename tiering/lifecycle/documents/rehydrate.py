@@ -1,8 +1,8 @@
-"""Create and drop temporary MongoDB copies of cold units, named `rehydrated_<dataset>_<begin>_g<generation>`.
+"""Load documents from Parquet files on S3 into temporary MongoDB collections for fast reading, and drop those again.
 
-The collection is written under a staging name, verified against the ledger's fingerprint and renamed atomically, so a
-reader never sees it incomplete. The sweep drops collections that a crash left unrecorded. `tiering query` keeps reading
-the cold object, so a read copy never produces duplicates.
+Each collection is named `rehydrated_<dataset>_<start>_g<version>`. It is written under a staging name, verified by
+checksum and renamed atomically, so readers never see it incomplete. The cleanup job drops collections that a crash left
+behind. `tiering query` still reads the Parquet file, so the copy never causes duplicates.
 """
 
 from __future__ import annotations
@@ -37,22 +37,24 @@ STAGE_PREFIX = "stage_rehydrated_"
 
 
 def collection_of(unit: Unit) -> str:
-    """Return the collection name of a unit's read copy."""
+    """Return the name of the temporary collection into which a time range is loaded from S3."""
     return f"{PREFIX}{unit.dataset}_{unit.slug}_g{unit.generation}"
 
 
 class DocumentReadCopies:
-    """Creates and drops temporary copies of cold units, as collections in the warm database."""
+    """Creates and drops temporary MongoDB collections that hold a copy of documents from S3, for fast reading."""
 
     def has_copy(self, stores: Stores, unit: Unit) -> bool:
-        """Return whether the collection exists. It may have been dropped manually."""
+        """Return whether the temporary collection for this time range exists. Someone may have dropped it manually."""
         return stores.warm_documents.exists(collection_of(unit))
 
     @contextmanager
     def create(
         self, stores: Stores, dataset: Dataset, record: UnitRecord, actor: str
     ) -> Iterator[tuple[Connection, str, int]]:
-        """Write the collection while no other run can create or drop it."""
+        """Load a time range from S3 into a temporary collection, under a lock. Yield the transaction, the name and the
+        size.
+        """
         with stores.warm.transaction("rehydrate", str(record.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             # The shared lock keeps `sweep_leftovers` from dropping the collection before it is recorded.
             lock_copies(connection, dataset.name, shared=True)
@@ -67,15 +69,18 @@ class DocumentReadCopies:
             yield connection, name, stores.warm_documents.size_bytes(name, record.row_count)
 
     def forget(self, stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
-        """Drop the collection before the commit. A copy that is recorded but missing is recreated on request."""
+        """Drop a time range's temporary collection, and delete its record in the caller's transaction.
+
+        If the transaction rolls back, the missing collection is recreated on the next request.
+        """
         lock_copy(connection, dataset.name, begin)
         for copy in pop_copy_record(connection, dataset.name, begin):
             stores.warm_documents.drop(copy.location)
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
-        """Drop the collections that a crash left behind.
+        """Drop the temporary copies of S3 data that a crash left unrecorded in MongoDB.
 
-        Does nothing while a read copy is being made; the next sweep catches up.
+        Do nothing while such a copy is being created. The next cleanup catches up.
         """
         if not (dataset.is_tiered and stores.ledger.has_moves(dataset.name)):
             return  # it has never moved, and MongoDB may not even be running
@@ -91,7 +96,10 @@ class DocumentReadCopies:
 
 
 def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> str:
-    """Write a unit's documents byte for byte, verify them, drop the superseded ones, and return the collection."""
+    """Load a Parquet file's documents into a new MongoDB collection, verify them, and return the collection's name.
+
+    Documents that have been replaced by newer versions are removed after the verification.
+    """
     server = stores.warm_documents
     unit = record.unit
     name = collection_of(unit)

@@ -1,14 +1,16 @@
-"""Remove ("retire") the source documents of a committed move, so that each document is in one place again.
+"""Remove ("retire") MongoDB documents from their source collection after their move has committed.
 
-Until a document leaves the source, the application can change or delete it there, and its copy is provisional:
+Until a document is removed from the source, the application can still change or delete it there. Each move therefore
+keeps a journal:
 
-1. Before readers can see a copy, the move's journal lists the document as *copied*.
-2. After the commit, it is removed from the source if it still equals the copy, and listed as *removed* in the same
-   transaction. From then on, a write to the source matches nothing.
-3. A document that is copied but not removed was changed or deleted by the application. Its copy is *withdrawn*: deleted
-   from the warm collection, or recorded as superseded in the lake file, which the next merge writes without it.
+1. Before queries can see a document's copy, the journal lists the document as *copied*.
+2. After the commit, the document is removed from the source if it still equals the copy. The same transaction lists it
+   as *removed*. From then on, a write to the source matches nothing.
+3. If a document is copied but not removed, the application has changed or deleted it. Its outdated copy is *withdrawn*:
+   it is deleted from the warm collection, or hidden in the Parquet file until the next merge drops it.
 
-Absence alone never withdraws a copy. A move without a journal (of release 0.4.0, or after a restore) keeps them all.
+A copy is never withdrawn merely because the source lacks the document. A move without a journal (from release 0.4.0, or
+after a restore) keeps all its copies.
 """
 
 from __future__ import annotations
@@ -52,20 +54,21 @@ from tiering.stores.mongo.move_journal import EntryKind, forget_entries, id_hash
 from tiering.stores.pipe import map_in_background
 
 LANES = 3
-"""How many batches are removed in parallel. MongoDB uses one core for each, and then waits for its journal."""
+"""How many batches of documents are deleted in parallel. MongoDB uses one core per batch, and then waits for the
+disk.
+"""
 LANE_BYTES_MAX = 6 << 20
 """Batches above this size are removed one at a time, because each worker holds several copies of its batch."""
 
 
 def retire_source(context: MoveContext) -> None:
-    """Clean up after a move's commit, by moving the unchanged source documents to the trash. Idempotent.
+    """Remove a committed move's documents from their source collection, keeping them for undo. This is safe to repeat.
 
-    For documents that the application changed or deleted meanwhile, the outdated copies are removed instead.
-
-    The unit's next move is not sealed until this has finished.
+    If the application changed or deleted a document meanwhile, its outdated copy is removed instead. The next move of
+    the time range does not start until this has finished.
 
     Raises:
-        CommitConflict: another transaction has locked documents.
+        CommitConflict: Another transaction has locked some of the documents.
     """
     if not context.record.documents.has_unretired_source:
         return
@@ -86,9 +89,9 @@ def retire_source(context: MoveContext) -> None:
 
 
 def withdraw_cancelled_copies(context: MoveContext) -> None:
-    """Remove the documents that a cancelled merge wrote to a warm unit.
+    """Remove the documents that a cancelled merge had already written to the warm collection.
 
-    The caller must hold the lease, and recount the unit's documents afterwards.
+    The caller must hold the move's lock, and count the time range's documents again afterwards.
     """
     warm = warm_collection_of(context)
     if context.record.transition is Transition.MERGE and context.record.target == warm.collection:
@@ -99,7 +102,7 @@ def withdraw_cancelled_copies(context: MoveContext) -> None:
 
 
 def _withdraw_outdated_copies(context: MoveContext) -> None:
-    """Withdraw the copies of the documents that the application has changed or deleted in the source."""
+    """Remove or hide the moved copies of documents that the application changed or deleted during the move."""
     provisional_hashes = _read_provisional_hashes(context)
     if not provisional_hashes:
         return
@@ -143,7 +146,9 @@ def _withdraw_copies(context: MoveContext, copies: RawBatch) -> None:
 
 
 def _remove_warm_copies(context: MoveContext, copies: RawBatch) -> None:
-    """Remove copies, unless another unit's move has replaced them with a version that has another time."""
+    """Delete these documents from the warm collection, unless another move has already replaced them with newer
+    versions.
+    """
     warm = warm_collection_of(context)
     warm.documents.remove_unchanged(warm.collection, copies)
     if find_unchanged_keys(warm, document_keys(copies), copies):
@@ -156,7 +161,7 @@ def _locked_error(context: MoveContext) -> errors.CommitConflict:
 
 
 def _read_provisional_hashes(context: MoveContext, among: KeySet | None = None) -> KeySet:
-    """Read the `id_hash` of each document that the move has copied, and has not removed from any source."""
+    """Return the `_id` hashes of the documents that the move has copied but has not yet removed from their source."""
 
     def read_hashes(kind: EntryKind) -> KeySet:
         hashes = KeySet(context.stores.scratch_dir)
@@ -179,15 +184,19 @@ def _forget_journal(context: MoveContext) -> None:
 
 
 def _sources_with_trash(context: MoveContext) -> list[tuple[DatasetCollection, str]]:
-    """Return the sources whose documents are kept for an undo, each with the name of its trash collection."""
+    """Return each source collection of a move whose documents are kept for undo, with the collection that keeps
+    them.
+    """
     places = {"hot": hot_collection_of(context), "warm": warm_collection_of(context)}
     return [(places[side], trash) for side, trash in (context.record.documents.trash_collections or {}).items()]
 
 
 def _remove_unchanged(context: MoveContext, place: DatasetCollection) -> None:
-    """Remove the documents that still equal their copies from a source collection, saving them in its trash, if any.
+    """Delete the moved documents from a source collection if they still equal their copies, keeping them for undo if
+    needed.
 
-    The lease is locked for one round of batches at a time. Overlapping locks would make a takeover wait until the end.
+    The move's lock is taken for a few batches at a time, so that another process need not wait until the end to take
+    over.
     """
     journal = move_journal(context, place)
     journal.create()
@@ -218,11 +227,10 @@ def _remove_unchanged(context: MoveContext, place: DatasetCollection) -> None:
 
 
 def _record_superseded(context: MoveContext) -> None:
-    """Mark the lake file's documents as superseded if their time has since changed to outside the unit.
+    """Hide the documents in the new Parquet file whose time has since been changed to outside the file's time range.
 
-    No merge of the unit would find these changes.
-
-    Doing this once is enough: a document that is in no collection now can only return as a new document.
+    A later merge of the range would not notice these changes. Checking once is enough, because a document that is in no
+    collection now can only return as a new document.
     """
     for keys in map_in_background(partial(find_moved_ids, context), _read_copy_batches(context), LANES):
         if keys:
@@ -232,9 +240,10 @@ def _record_superseded(context: MoveContext) -> None:
 
 
 def find_moved_ids(context: MoveContext, batch: RawBatch) -> list[bytes]:
-    """Return the `_id`s in a lake file's batch whose hot or warm version now has a time outside the unit.
+    """Return the `_id`s in a batch from a Parquet file whose newer version in MongoDB has a time outside the file's
+    range.
 
-    A document that is in conflict with the hot one is not superseded by it.
+    Documents with an unresolved conflict are left out, because the hot version must not replace them.
     """
     hot_batches, warm_batches = (
         place.documents.find_batches(place.collection, document_keys(batch))
@@ -252,7 +261,7 @@ def find_moved_ids(context: MoveContext, batch: RawBatch) -> list[bytes]:
 
 
 def _keys_outside_unit(context: MoveContext, documents: RawBatch) -> list[bytes]:
-    """Return the `_id`s of the documents that now belong to another unit, or to none."""
+    """Return the `_id`s of the documents whose time is invalid or lies outside the time range being moved."""
     if not len(documents):
         return []
     unit = context.unit
@@ -262,7 +271,9 @@ def _keys_outside_unit(context: MoveContext, documents: RawBatch) -> list[bytes]
 
 
 def _read_removable_documents(context: MoveContext, place: DatasetCollection) -> Iterator[RawBatch]:
-    """Read the documents of the copy that may still be in a source."""
+    """Read the documents that a move has copied and that may still have to be removed from the source collection
+    `place`.
+    """
     if context.record.transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
         yield from _read_copy_batches(context)  # all of them, unless an earlier attempt removed some
         return
@@ -276,9 +287,9 @@ def _read_removable_documents(context: MoveContext, place: DatasetCollection) ->
 
 
 def _source_collections(context: MoveContext) -> list[DatasetCollection]:
-    """Return the collections that the move copied from.
+    """Return the MongoDB collections from which a move copied its documents.
 
-    They are derived from the move's record, because the unit may have changed tier since.
+    They are derived from the move's own record, because the time range may have changed tier since.
     """
     if context.record.transition is Transition.WARM_TO_COLD:
         return [warm_collection_of(context)]
@@ -287,7 +298,9 @@ def _source_collections(context: MoveContext) -> list[DatasetCollection]:
 
 
 def _read_copy_batches(context: MoveContext) -> Iterator[RawBatch]:
-    """Read the copy that the move made: a lake file, the trash collection or the warm range."""
+    """Read back the documents that a move wrote: from a Parquet file, the warm collection, or the collection kept for
+    undo.
+    """
     record = context.record
     if record.lake_file.object_key:
         # A withdrawn copy must not justify a removal, should the source get the same bytes again.

@@ -1,6 +1,6 @@
-"""Read a cold unit's documents in order to rewrite its lake file.
+"""Read the MongoDB documents from a Parquet file on S3, in order to write a new version of the file.
 
-Only the raw BSON is read. The typed columns are rebuilt from the current policy.
+Only the raw BSON is read. The typed columns are rebuilt according to the current policy.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from tiering.stores.ledger.records import UnitRecord
 
 
 def read_kept_documents(context: MoveContext, old_copy: UnitRecord, removed_ids: Set[bytes]) -> Iterator[RawBatch]:
-    """Yield a file's documents without some `_id`s. At the end, raise FingerprintMismatch if any other is missing."""
+    """Yield the documents of a Parquet file, except those in `removed_ids`.
+
+    At the end, raise FingerprintMismatch if the checksum shows that any other document is missing.
+    """
 
     def select(batch: pa.RecordBatch, _: int) -> pa.BooleanArray:
         keys = document_keys(as_raw_batch(batch[RAW_COLUMN]))

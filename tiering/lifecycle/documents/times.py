@@ -1,4 +1,4 @@
-"""Prevent changes to a dataset's `time_format` that would make moved documents impossible to find.
+"""Prevent changes to a dataset's `time_format` that would make moved MongoDB documents impossible to find.
 
 Warm documents and trash are found by their time, so another format would hide them, or put them into other units. A
 move therefore records the format before it copies a document whose time is not a BSON date, and a policy that no longer
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
 
 def record_format(stores: Stores, dataset: Dataset, unit: Unit, batch: RawBatch) -> None:
-    """Record the narrowest time format that can read the times in a batch. Call this before copying the batch."""
+    """Record which time format is needed to read the timestamps in a batch of documents. Call this before copying the
+    batch.
+    """
     if dataset.time_format is TimeFormat.DATE:
         return
     from tiering.stores.bson.typed import narrowest_field  # imported here because it loads numba
@@ -43,7 +45,9 @@ def require_format(stores: Stores, dataset: Dataset) -> None:
 
 
 def forget_formats(stores: Stores, dataset: Dataset) -> None:
-    """Delete the recorded time formats that no copy needs, so that they do not apply to a later move of the unit."""
+    """Delete the records of time formats that no moved documents use any more, so that they do not restrict later
+    moves.
+    """
     with stores.warm.transaction("forget the time formats of", dataset.name) as connection:
         time_formats.forget_unused(connection, dataset.name)
 

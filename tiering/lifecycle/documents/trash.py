@@ -1,19 +1,21 @@
-"""Trash collections, which keep superseded documents until the sweep destroys them.
+"""The MongoDB collections ("trash") that keep old copies of documents for undo, until the cleanup job drops them.
 
-`trash_<dataset>_<move>` has the older versions that one move replaced, or the late documents that it expired.
-`trash_<dataset>_<move>_hot` and `…_warm` have the documents that moves took from those collections. Consecutive
-moves share them, one time range each, so that moving thousands of units does not create thousands of collections.
-`trash_<dataset>_<delete>_deleted` has the documents that one delete removed, with one time range per unit.
+- `trash_<dataset>_<move>` holds the older versions that one move replaced, or the late documents that it expired.
+- `trash_<dataset>_<move>_hot` and `…_warm` hold the documents that moves removed from those tiers. Up to 256
+  consecutive moves share one collection, so that moving thousands of time ranges does not create thousands of
+  collections.
+- `trash_<dataset>_<delete>_deleted` holds the documents that one `tiering delete` removed.
 
-Documents cannot be renamed into the trash, so a server-side `$merge` copies them there, which slows a move by a tenth.
-Up to 256 moves share a trash collection. Hot-to-warm needs none within one database, which is restored as a whole.
+A server-side `$merge` copies the documents into these collections, which slows a move by a tenth. A move from hot to
+warm within one database needs no such copy, because that database is restored as a whole.
 
 Rejected alternatives:
 
-- `$out`: it replaces the whole collection, so repeating it after some documents were removed would lose them.
-- One collection per move: each costs two open files, and a first run over years of data makes thousands of moves.
-- One collection per dataset: deleting a range costs half as much as copying it, whereas dropping a collection is free.
-- Leaving the documents in the warm collection: readers and merges treat those as changes to the cold unit.
+- `$out` replaces the whole collection, so repeating it after some documents were removed would lose them.
+- One collection per move costs two open files each, and a first run over years of data makes thousands of moves.
+- With one collection per dataset, deleting a range costs half as much as copying it, whereas dropping a collection is
+  free.
+- Documents that stayed in the warm collection would be taken for changes to the data on S3.
 """
 
 from __future__ import annotations
@@ -39,16 +41,16 @@ if TYPE_CHECKING:
 
 SHARED_MOVES_MAX = 256
 SHARED_GAP_MAX = timedelta(hours=1)
-"""A trash collection is shared by at most this many consecutive moves, with at most this long between two."""
+"""The longest pause between two moves that may still share one collection for the old copies of their documents."""
 
 
 def is_trash_collection(collection: str, dataset: str) -> bool:
-    """Return whether a collection is one of a dataset's trash collections."""
+    """Return whether a collection's name is one that Tiering uses to keep a dataset's old documents for undo."""
     return bool(re.fullmatch(TRASH_COLLECTION.format(dataset=dataset), collection))
 
 
 def trash_location(place: DatasetCollection, side: Side, unit: Unit | None = None) -> str:
-    """Build the trash location of a whole collection, or of a unit's range in it."""
+    """Return the location string under which an old copy is recorded: a whole collection, or one time range in it."""
     location = DocumentLocation(side, place.collection)
     return str(location.range_of(unit) if unit else location)
 
@@ -59,10 +61,11 @@ def database_of(stores: Stores, location: DocumentLocation) -> MongoDatabase:
 
 
 def record_source(context: MoveContext, connection: Connection, side: Side, size_bytes: int) -> dict[str, str]:
-    """Choose a trash collection for the unit's hot or warm source documents, and record it in the commit.
+    """Choose the collection that will keep a move's source documents for undo, and record it in the commit's
+    transaction.
 
     Returns:
-        `side` → the collection, for the move's details. `retire_source` fills it.
+        A mapping from `side` to the collection's name, to be saved with the move. `retire_source` fills the collection.
     """
     name = context.dataset.name
     move_id = context.record.move_id
@@ -82,9 +85,10 @@ def record_source(context: MoveContext, connection: Connection, side: Side, size
 
 
 def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> DatasetCollection | None:
-    """Return a trash item's collection, ready for reading by time; None if it does not exist.
+    """Open a collection of old documents that are kept for undo, so that it can be read by time. Return None if it is
+    missing.
 
-    The time index is built only now, because most trash is dropped without ever being read.
+    Its time index is only built now, because most such collections are dropped without ever being read.
     """
     location = DocumentLocation.parse(item.location)
     documents = database_of(stores, location)

@@ -1,7 +1,8 @@
-"""Undo for documents: copy trashed documents back to the hot or the warm collection.
+"""Undo a move of MongoDB documents, by copying the saved old documents back to the hot or warm collection.
 
-Nothing is overwritten, so a version that was written since stays. All writes precede the ledger's commit and do not
-change what readers see, so an undo that is killed can be repeated or left to the next merge.
+Nothing is overwritten, so any version that was written since the move is kept. All MongoDB writes happen before the
+undo commits in PostgreSQL, and do not change query results. An interrupted undo can therefore be repeated, or left for
+the next merge to clean up.
 """
 
 from __future__ import annotations
@@ -37,10 +38,12 @@ from tiering.stores.opening import Stores
 
 
 class DocumentUndo:
-    """Undoes and cancels the moves of a collection."""
+    """Undoes and cancels moves of MongoDB documents between storage tiers."""
 
     def trash_exists(self, stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveRecord) -> bool:
-        """Return whether a trash item's documents still exist, in the trash or not yet removed from the warm tier."""
+        """Return whether the old documents needed to undo a move still exist, either saved aside or still in the warm
+        collection.
+        """
         place = trash.open_trash(stores, dataset, item)
         if place and (place.count(move.unit) or DocumentLocation.parse(item.location).span is None):
             return True
@@ -48,7 +51,9 @@ class DocumentUndo:
         return is_export and locations.warm_collection(stores, dataset).count(move.unit) >= move.row_count
 
     def cancel(self, context: MoveContext, connection: Connection) -> None:
-        """Withdraw the copies of an open move, whose source still has the documents, and record its trash."""
+        """Remove the copies that an unfinished move has written, and mark the documents it set aside for later
+        cleanup.
+        """
         withdraw_cancelled_copies(context)
         place = collections.trash_collection(context)
         if place.documents.exists(place.collection):
@@ -59,8 +64,8 @@ class DocumentUndo:
         """Refuse an undo that would lose documents or their fields.
 
         Raises:
-            CorruptCopy: the trash has fewer documents than the lake object that it is to replace.
-            DocumentConflict: a hot document is in the place of one that has to return, and must not replace it.
+            CorruptCopy: The saved old copy has fewer documents than the Parquet file that it would replace.
+            DocumentConflict: A hot document has the `_id` of a returning document, and must not replace it.
         """
         if count := _count_conflicts(context, plan):
             hint = conflict_hint(context.dataset.name)
@@ -84,10 +89,11 @@ class DocumentUndo:
                 )
 
     def give_back(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> int:
-        """Copy the trashed late documents to the collection that they came from, and return how many there are.
+        """Copy the documents that the undone move had merged back to their original collection, and return their
+        number.
 
-        Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
-        Those that have been superseded in another unit, or deleted, stay in the trash.
+        If a document in the warm tier has been updated since, its current version is copied back. Documents that have
+        since been deleted, or replaced in another time range, are not copied back.
         """
         hot = collections.hot_collection_of(context)
         warm = collections.warm_collection_of(context)
@@ -117,13 +123,17 @@ class DocumentUndo:
         return len(late_ids - excluded_ids)
 
     def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
-        """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
+        """If the undo takes a time range out of the warm tier, mark its warm documents for deletion by the cleanup
+        job.
+        """
         if plan.tier in (Tier.HOT, Tier.EXPIRED):
             location = trash.trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
             context.record_trash(connection, "documents", location, plan.present.size_bytes)
 
     def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
-        """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
+        """Copy a time range's saved old documents back to the warm collection, except those that now belong to another
+        range.
+        """
         warm = collections.warm_collection_of(context)
         moved_ids = _superseded_ids(context, connection)
         # `give_back` has copied the merged documents to the hot collection, so their older versions can return.
@@ -167,11 +177,13 @@ class DocumentUndo:
             remove_from_trash(connection, [item for item in items if item.is_warm_range])
 
     def recount(self, context: MoveContext, connection: Connection, unit: Unit) -> None:
-        """Count the warm documents, which a merge or a delete changes before its commit."""
+        """Update the recorded number of warm documents in a time range, which a cancelled merge or delete may have
+        changed.
+        """
         recount_unit(connection, unit, locations.warm_collection(context.stores, context.dataset).count(unit))
 
     def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
-        """Do nothing: the policy declares a collection's columns."""
+        """Do nothing. Unlike a table's columns, a collection's columns come from the policy file and need no lookup."""
 
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
         """Return an empty list, because moves of documents have no holding table that could be emptied."""
@@ -179,7 +191,9 @@ class DocumentUndo:
 
 
 def _unretired_ids(context: MoveContext, plan: UndoPlan) -> KeySet:
-    """Return the exported `_id`s that are still hot. The lake file is needed to tell them from late documents."""
+    """Return the `_id`s of the documents that were exported to S3 but have not been removed from the hot collection
+    yet.
+    """
     hot_ids = collections.hot_collection_of(context).read_ids(context.unit)
     if not is_deep_archived(plan.present):
         with suppress(errors.NotFound, errors.CorruptCopy):  # an undo is also the remedy for a damaged object
@@ -189,7 +203,7 @@ def _unretired_ids(context: MoveContext, plan: UndoPlan) -> KeySet:
 
 
 def _count_conflicts(context: MoveContext, plan: UndoPlan) -> int:
-    """Count the conflicts of the documents that the undo takes out of the unit."""
+    """Count the documents that an undo would return, but that conflict with a hot document that has the same `_id`."""
     unit = context.unit
     keys = _late_ids(context, plan)
     count = 0
@@ -208,7 +222,7 @@ def _superseded_ids(context: MoveContext, connection: Connection) -> set[bytes]:
 
 
 def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -> set[bytes]:
-    """Return the `keys` of a warm unit that were deleted after the move, according to the deletes' trash.
+    """Return the `keys` whose warm documents `tiering delete` removed after the move that is being undone.
 
     The unit's moves need not show that delete: it may have been killed, or have found the document in another unit.
     """
@@ -236,17 +250,17 @@ def _late_ids(context: MoveContext, plan: UndoPlan) -> KeySet:
 
 
 def _read_merged_documents(context: MoveContext, late_ids: Set[bytes]) -> Iterator[RawBatch]:
-    """Read the unit's warm documents that have these `_id`s."""
+    """Read the documents with these `_id`s from the time range's part of the warm collection."""
     return (
         collections.with_ids(batch, late_ids) for batch in collections.warm_collection_of(context).read(context.unit)
     )
 
 
 def record_moved_documents(context: MoveContext, connection: Connection, plan: UndoPlan, record: UnitRecord) -> None:
-    """Hide the documents in a restored lake file that the undone merge omitted, or that are now in another unit.
+    """After undoing a merge, hide the documents in the older Parquet file that have since been deleted or changed their
+    time.
 
-    Omitted documents may have been deleted since. They can then be identified only by comparing with the current file,
-    if that is readable.
+    Deleted documents can only be identified by comparing with the newer file, if that file is readable.
     """
     kept_ids: KeySet | None = None
     if plan.present.tier is Tier.COLD and not plan.is_missing and not is_deep_archived(plan.present):
@@ -261,9 +275,9 @@ def record_moved_documents(context: MoveContext, connection: Connection, plan: U
 def record_deleted_documents(
     context: MoveContext, connection: Connection, plan: UndoPlan, items: Iterable[TrashRecord]
 ) -> None:
-    """Hide the documents in a restored lake file that were deleted after the file was written.
+    """After an undo returns to an older Parquet file, hide its documents that were deleted after the file was written.
 
-    The older file is restored when the newer one, without those documents, is lost.
+    This happens when the newer file, which lacked those documents, is lost.
     """
     deletes = {move.move_id for move in plan.moves if not move.correction.is_undone}
     for item in items:

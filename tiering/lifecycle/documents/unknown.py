@@ -1,4 +1,4 @@
-"""Find mismatches between MongoDB and the ledger for `tiering fsck`. Restoring either one can cause them."""
+"""Find mismatches between MongoDB and Tiering's metadata for `tiering fsck`. Restoring either one can cause them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tiering.stores.opening import Stores
 
 
 def find_unknown_documents(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
-    """Report warm documents outside every unit, and trash collections of no known move."""
+    """Report the warm documents, and the collections of old copies, that Tiering's metadata has no record of."""
     # A move is open, then committed, then only a unit, so reading in this order misses none.
     moves = stores.ledger.moves(dataset.name, (*OPEN_STATES, State.COMMITTED))
     records = stores.ledger.units(dataset.name, fingerprints=False)
@@ -44,7 +44,9 @@ def find_unknown_documents(stores: Stores, dataset: Dataset) -> Iterator[FsckFin
 
 
 def find_emptied_units(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> Iterator[FsckFinding]:
-    """Report the warm units of which no document is left, as after a drop. Each takes one index lookup."""
+    """Report the time ranges that are recorded as warm but have no documents left, for example after a collection was
+    dropped.
+    """
     warm = locations.warm_collection(stores, dataset)
     for record in records:
         if record.tier is not Tier.WARM or not record.row_count:
@@ -62,7 +64,9 @@ def find_emptied_units(stores: Stores, dataset: Dataset, records: Sequence[UnitR
 def _find_outside_units(
     place: locations.DatasetCollection, dataset: Dataset, spans: list[tuple[datetime, datetime]]
 ) -> Iterator[FsckFinding]:
-    """Count the documents in the gaps between the known ranges, each of which is skipped with one index lookup."""
+    """Report the documents that lie outside all known time ranges (`spans`), using the index to skip each known
+    range.
+    """
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)
     while at is not None:
         position = bisect_right(spans, at, key=lambda span: span[0])

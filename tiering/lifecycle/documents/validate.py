@@ -1,22 +1,20 @@
-"""Run the data quality checks on the typed columns of documents while a move copies them.
+"""Run the data quality checks on MongoDB documents while a move copies them.
 
-A unit is validated in the pass that copies it, so the validated documents are exactly the copied ones.
-A value that does not have its field's declared type is null in its column and counts as missing.
-Such type drift is reported as a warning. If a field has only such values, the expectations on it fail.
+Documents cannot be made read-only, so they could change between a separate check and the copy. Each batch is therefore
+checked and copied in the same pass, and a copy that fails the checks never becomes visible. Exports of tables do the
+same to save a read, if Arrow can evaluate the checks exactly as PostgreSQL would.
 
-Documents cannot be sealed, so one could change between a separate checkpoint and the copy. Each batch therefore goes to
-both, and the copy of a unit that fails never becomes visible. Exports of tables save a read in the same way, if Arrow
-can evaluate the suite exactly as PostgreSQL would.
+A value that does not have its field's declared type counts as missing, and causes a warning. If a field has only such
+values, the checks on that field fail.
 
-A merge is validated before it writes, because it overwrites authoritative data. A copy that is redone after its
-checkpoint is not validated again.
+A merge is checked before it writes, because it overwrites live data. A copy that is repeated after passing the checks
+is not checked again.
 
 Rejected alternatives:
 
-- Validating at `VERIFIED`: an invalid unit's lake object, possibly under Object Lock, would be stored before it is
-  rejected.
-- Storing the copied `_id`s in the ledger: megabytes per move.
-- Keeping them in memory or in a file: steps can run in different processes on different hosts.
+- Checking after verification would upload invalid data to S3, possibly under Object Lock, before rejecting it.
+- Storing the copied `_id`s in the metadata tables would take megabytes per move.
+- The `_id`s cannot be kept in memory or in a file, because steps can run on different hosts.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ from tiering.stores.bson.typed import to_lake_batch
 
 
 class DocumentValidator:
-    """Accumulates the violations of a move's documents and evaluates them after the last batch."""
+    """Runs the data quality checks on the MongoDB documents that a move copies, one batch at a time."""
 
     def __init__(self, context: MoveContext) -> None:
         dataset = context.dataset
@@ -61,20 +59,20 @@ class DocumentValidator:
         self._typed_names = set[str]()
 
     def validate_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
-        """Yield the batches unchanged and count their violations."""
+        """Yield the batches of documents unchanged, while running the data quality checks on them."""
         for batch in batches:
             self.add(*to_lake_batch(batch, self._work.dataset))
             yield batch
 
     def add(self, rows: pa.RecordBatch, untyped_counts: Mapping[str, int]) -> None:
-        """Count the violations in documents that have already been converted to typed columns."""
+        """Run the data quality checks on a batch of documents that has already been converted to typed columns."""
         self._rows.add(rows)
         self._untyped.update(untyped_counts)
         self._typed_names.update(name for name in rows.schema.names if rows.column(name).null_count < rows.num_rows)
 
     @cached_property
     def report(self) -> CheckpointReport:
-        """The checkpoint's report. Read it only after the last batch."""
+        """The result of the data quality checks. Read it only after the last batch has been added."""
         context = self._work
         is_emptied = context.record.transition is Transition.WARM_TO_COLD and not context.record.row_count
         if (self._is_late or is_emptied) and not self._rows.row_count:
@@ -87,6 +85,8 @@ class DocumentValidator:
         return replace(report, warnings=(*report.warnings, *drift))
 
     def require_passed(self) -> None:
-        """Raise CheckpointFailed if the checkpoint fails and no operator has forced the move."""
+        """Raise CheckpointFailed if the documents failed the data quality checks and no operator has forced the
+        move.
+        """
         if not self.report.passed and not self._work.record.forced_because:
             raise CheckpointFailed

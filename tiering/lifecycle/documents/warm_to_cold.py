@@ -1,4 +1,6 @@
-"""WARM_TO_COLD for documents: write a unit as one Parquet object with typed columns and the raw BSON."""
+"""Move one time range of MongoDB documents from the warm tier to S3, as a Parquet file with typed columns and raw
+BSON.
+"""
 
 from __future__ import annotations
 
@@ -27,36 +29,42 @@ from tiering.stores.pipe import read_ahead
 
 
 class DocumentWarmToCold(SinglePassTransitionEffects):
-    """Exports a range of warm documents to the lake."""
+    """Moves one time range of documents from the warm MongoDB collection to a Parquet file on S3."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the warm copy as the source. Writes cannot be blocked, so retire.py handles later changes."""
+        """Record the warm collection as the move's source. MongoDB writes cannot be blocked, so later changes are
+        handled separately.
+        """
         return context.seal_unit(context.unit_record(Tier.WARM))
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
-        """Write the documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
+        """Write the documents to a Parquet file while checking their quality. The file is only uploaded if they
+        pass.
+        """
         validator = DocumentValidator(context)
         with suppress(CheckpointFailed):
             self.export(context, validator)
         return validator.report
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Write the unit's documents to a Parquet object without validation."""
+        """Write the time range's documents to a Parquet file on S3, without data quality checks."""
         return self.export(context, None)
 
     def export(self, context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-        """Write the warm documents as the unit's file."""
+        """Write the time range's documents from the warm collection to a Parquet file on S3."""
         with closing(read_ahead(collections.warm_collection_of(context).read(context.unit))) as batches:
             unique_batches = collections.deduplicate_batches(batches, context.stores.scratch_dir)
             return write_document_file(context, unique_batches, validator)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Read the whole object back and compare it with what was copied."""
+        """Read the uploaded Parquet file back, and compare its checksum with that of the source documents."""
         collections.verify_file(context)
         return context.mark_verified(details=LakeFileDetails(fingerprint=context.record.details.copied_fingerprint))
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
+        """Make the uploaded Parquet file visible to queries. `retire_source` later removes the documents from the warm
+        collection.
+        """
         context = collections.prepare_commit(
             context, collections.warm_collection_of(context), collections.read_file_ids, (self.copy, self.verify)
         )
@@ -71,10 +79,12 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
 def write_document_file(
     context: MoveContext, batches: Iterable[RawBatch], validator: DocumentValidator | None = None
 ) -> MoveRecord:
-    """Write documents with distinct `_id`s as a lake file, and count the values that lack their field's type.
+    """Write documents to a Parquet file on S3, and count the values that do not have their field's declared type.
+
+    The documents must have distinct `_id`s.
 
     Raises:
-        CheckpointFailed: the documents failed validation; nothing was uploaded.
+        CheckpointFailed: The documents failed the data quality checks. Nothing was uploaded.
     """
     tally = collections.DocumentTally()
     untyped_counts = Counter[str]()

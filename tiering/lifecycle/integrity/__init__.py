@@ -1,4 +1,6 @@
-"""Integrity checks: restore detection (marks.py), audit anchors, damaged files and validation results."""
+"""Integrity checks: detecting restores, changes to the audit trail and damaged files, and storing data quality
+results.
+"""
 
 from lazy_loader import attach_stub
 

@@ -1,8 +1,8 @@
-"""Store and check anchors: hashes of the audit trail's chain, kept in the lake to reveal changes.
+"""Save hashes of the audit trail ("anchors") on S3 and check them, so that tampering with the trail can be detected.
 
-Restoring the ledger also makes anchors mismatch. To tell the cases apart, each anchor refers to a high-water mark that
-was created after its link. A ledger that contains the mark must contain the link, so a restore explains only the
-anchors whose marks the ledger does not know.
+Restoring the metadata database also makes these hashes mismatch. To tell a restore from tampering, each anchor refers
+to a restore detection marker that was created after the hashed audit record. A database that has the marker must also
+have the record, so a restore only explains a mismatch if the marker is missing too.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres
 
 SETTLE_ACTION = "settle"
-"""The action of the audit row that ends a reconciliation."""
+"""The action name of the audit record that is written when `tiering reconcile` finishes."""
 
 _BYTES_MAX = 1 << 16
 
@@ -36,7 +36,7 @@ _BYTES_MAX = 1 << 16
 def write_anchor(
     objects: Bucket, anchor: ChainAnchor, mark: Mark, now: datetime, locked_until: datetime | None
 ) -> None:
-    """Store an anchor; AlreadyExists if the bucket has it."""
+    """Save a hash of the audit trail on S3. Raise AlreadyExists if the bucket already has it."""
     document = {"position": anchor.position, "sha256": anchor.digest, "noted_at": now.isoformat()}
     data = json.dumps(document | {"mark": mark.number, "token": mark.token}).encode()
     digest = hashlib.sha256(data).hexdigest()
@@ -44,23 +44,29 @@ def write_anchor(
 
 
 def list_anchors(objects: Bucket) -> dict[ChainAnchor, datetime]:
-    """List the anchors, and when each was stored. Includes those behind a delete marker, which object lock allows."""
+    """List the audit trail hashes that are saved on S3, with the time when each was stored.
+
+    This includes hashes that are hidden by a delete marker, which Object Lock does not prevent.
+    """
     versions = (version for version in objects.versions(ANCHOR_PREFIX) if not version.is_delete_marker)
     return {anchor: version.modified_at for version in versions if (anchor := parse_anchor_key(version.key))}
 
 
 def find_unmatched(database: Postgres, anchors: Sequence[ChainAnchor]) -> dict[ChainAnchor, datetime | None]:
-    """Map each anchor that does not match the audit chain to the time of the link at its position, or to None."""
+    """Return the saved hashes that do not match the audit trail.
+
+    Each maps to the time of the audit record that is now at its position, or to None if there is no such record.
+    """
     links = mark_ledger.chain_links(database, [anchor.position for anchor in anchors])
     links_by_anchor = {anchor: links.get(anchor.position, ("", None)) for anchor in anchors}
     return {anchor: at for anchor, (digest, at) in links_by_anchor.items() if digest != anchor.digest}
 
 
 def find_abandoned(stores: Stores, *, went_back: bool) -> list[ChainAnchor]:
-    """List the mismatching anchors that a ledger restore explains and that no reconciliation has accepted yet.
+    """List the saved audit hashes that mismatch because the metadata database was restored, and are not reconciled yet.
 
-    Anchors written before high-water marks existed refer to no mark. Such an anchor is explained if other evidence
-    shows a restore (`went_back`), and the link at its position is missing or newer than the anchor.
+    Hashes from older releases refer to no restore detection marker. Such a hash is listed if a restore is known
+    (`went_back`), and the audit record at its position is missing or newer than the hash.
     """
     accepted_anchors = {anchor for acceptance in read_acceptances(stores.warm) for anchor in acceptance.anchors}
     stored_at = list_anchors(stores.objects)
@@ -87,13 +93,17 @@ def _read_mark(objects: Bucket, anchor: ChainAnchor) -> Mark | None:
 def accept_abandoned(
     connection: Connection, actor: str, divergences: Sequence[str], anchors: Sequence[ChainAnchor]
 ) -> None:
-    """Append the audit row that ends a reconciliation and lists the anchors that a restore has invalidated."""
+    """Write the audit record that ends `tiering reconcile`, listing the saved audit hashes that a restore has
+    invalidated.
+    """
     details = {"divergences": list(divergences), "abandoned_anchors": [anchor.key for anchor in anchors]}
     append_audit(connection, actor, SETTLE_ACTION, "", None, details)
 
 
 def read_acceptances(database: Postgres) -> list[AnchorAcceptance]:
-    """Read the audit rows that accepted abandoned anchors."""
+    """Read the audit records in which `tiering reconcile` accepted that a restore invalidated some saved audit
+    hashes.
+    """
     with database.transaction("read", "the audit trail's reconciliations", read_only=True) as connection:
         rows = list_abandoned_anchors(connection, SETTLE_ACTION)
     acceptances = []

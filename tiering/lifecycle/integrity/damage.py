@@ -1,6 +1,6 @@
-"""Compare a lake object with the size and hash in the ledger, for `fsck`, the sweep, the scrub and reconcile.
+"""Check a Parquet file on S3 against its recorded size and hash, for `fsck`, `sweep`, `scrub` and `reconcile`.
 
-The hash in an object's metadata proves nothing about its bytes, so the object is read.
+The whole file is read, because the hash in its S3 metadata proves nothing about its content.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from tiering.stores.ports import ObjectStat
 
 
 def compare_listing(lake_object: LiveObject, stat: ObjectStat | None) -> FsckFinding | None:
-    """Report an object that is absent or has another size."""
+    """Return a finding if an S3 object is missing or does not have its recorded size, and otherwise None."""
     if stat is None:
         return FsckFinding(
             FindingCode.MISSING_OBJECT, lake_object.subject, f"{lake_object.location} is not in the bucket"
@@ -28,11 +28,10 @@ def compare_listing(lake_object: LiveObject, stat: ObjectStat | None) -> FsckFin
 
 
 def check_object(stores: Stores, lake_object: LiveObject, *, is_recorded: bool) -> FsckFinding | None:
-    """Read a lake object in full, and report any mismatch with its recorded size and hash.
+    """Read a Parquet file from S3 completely, and report any mismatch with its recorded size and hash.
 
-    For an object in deep archive, only the size is compared.
-
-    With `is_recorded`, the result goes into the ledger, where queries and the alert find it.
+    For a file in deep archive, only the size is compared. With `is_recorded`, the result is saved in the metadata
+    database, where queries and alerts use it.
     """
     finding = _read_and_compare(stores, lake_object)
     if is_recorded:
@@ -41,7 +40,7 @@ def check_object(stores: Stores, lake_object: LiveObject, *, is_recorded: bool) 
 
 
 def record_check(stores: Stores, lake_object: LiveObject, finding: FsckFinding | None) -> None:
-    """Record the result of `check_object`."""
+    """Save in the metadata database whether a Parquet file was found to be intact or damaged."""
     with stores.warm.transaction("record the check of", lake_object.location) as connection:
         put_check(connection, lake_object.location, finding.code if finding else "")
 

@@ -1,9 +1,11 @@
-"""Notice that a store was restored or failed over, and stop moves and destruction until the stores are reconciled.
+"""Detect that a database or bucket was restored or failed over, and block moves and deletions until it is reconciled.
 
-Around each change that spans stores, a high-water mark is committed in the ledger, written to the other stores, and
-confirmed in the ledger. A store with a mark that the ledger does not know is ahead of it; a store without a mark that
-the ledger confirmed is behind. This holds whichever tool did the restore. plan/marks.py has the rule, and
-docs/decisions/0032-high-water-marks.md the reasons.
+Around each change that spans several systems, Tiering creates a numbered marker (a *high-water mark*). It commits the
+marker in its metadata database, writes it to the other databases and buckets, and then records that they have it. A
+system with an unknown marker is ahead of the metadata, and a system that lacks a recorded marker is behind. Such a
+mismatch is called a *divergence*. This works whichever tool did the restore.
+
+plan/marks.py contains the comparison, and docs/decisions/0032-high-water-marks.md explains the design.
 """
 
 from __future__ import annotations
@@ -34,47 +36,54 @@ log = logging.getLogger(__name__)
 EVERY_STORE = frozenset({LAKE, HOT_POSTGRES, HOT_MONGO, WARM_MONGO})
 
 IDS_SKIPPED = 10_000
-"""How many extra ids to skip after a restore, because more ids may have been issued after the last mark."""
+"""How many extra IDs to skip after the metadata database is restored, because the last IDs it issued are not known."""
 
 RETRY_SECONDS = 60.0
-"""How long moves skip a store that was unreachable, if they do not need it."""
+"""How long moves stop contacting an unreachable database or bucket that they do not need."""
 
 _retry_at: dict[tuple[str, str], float] = {}
-"""(The ledger's URL, store) → the time of the next attempt, by the monotonic clock."""
+"""The monotonic time at which to retry each unreachable database or bucket, keyed by (metadata database URL, name)."""
 
 
 def find_divergences(stores: Stores) -> tuple[Divergence, ...]:
-    """Return how the stores differ from the ledger; empty if they agree. Read-only. Unreachable stores are skipped."""
+    """Return the signs that a database or bucket was restored to a different time than Tiering's metadata.
+
+    The result is empty if all agree. Unreachable systems are skipped, and nothing is written.
+    """
     return _MarkCheck(stores, is_thorough=True).found
 
 
 def record_divergences(stores: Stores) -> tuple[Divergence, ...]:
-    """Like `find_divergences`, but also record them in the ledger, so that they last until `settle_divergences`."""
+    """Check whether a database or bucket was restored, and save the mismatches so that they persist until
+    reconciled.
+    """
     return _MarkCheck(stores, is_thorough=True).record_divergences()
 
 
 def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = ()) -> None:
-    """Refuse an operation while the stores diverge, unless `stores.is_reconciling`.
+    """Refuse an operation if a database or bucket was restored and `tiering reconcile` has not run yet.
+
+    The check is skipped during the reconciliation itself.
 
     Raises:
-        NotOwner: the database is a copy or belongs to another installation. Reconciling would not help.
-        NotReconciled: the stores diverge.
-        TieringError: one of the stores named in `needs` cannot be read.
+        NotOwner: The database is a copy or belongs to another installation. Reconciling would not help.
+        NotReconciled: A restore or failover was detected.
+        TieringError: A database or bucket in `needs` cannot be read.
     """
     if not stores.is_reconciling:
         _MarkCheck(stores, needs, is_thorough=True).require_owner(operation).require_no_divergence(operation)
 
 
 def warn_if_diverged(stores: Stores) -> None:
-    """Log a warning while the stores diverge. For dry runs and plans, which go on working."""
+    """Log a warning if a restore has not been reconciled yet. Dry runs and plans use this instead of failing."""
     if not stores.is_reconciling and (divergences := find_divergences(stores)):
         log.warning("%s. This result may be wrong. %s", *explain_divergences(stores, divergences))
 
 
 def explain_divergences(stores: Stores, divergences: Sequence[Divergence]) -> tuple[str, str]:
-    """Return the cause and the remedy of divergences.
+    """Return a message and a remedy for databases or buckets that do not match Tiering's metadata.
 
-    A database that does not own the stores diverges from them too, but must not be advised to reconcile.
+    The remedy is normally `tiering reconcile`, but not for a staging copy or another database that does not own them.
     """
     if refusal := stores.ownership.survey([divergence.store for divergence in divergences]).refusal:
         return refusal.cause, refusal.hint
@@ -82,19 +91,21 @@ def explain_divergences(stores: Stores, divergences: Sequence[Divergence]) -> tu
 
 
 def advance_marks(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
-    """Write a new mark to every reachable store and return it. Does nothing while the stores diverge.
+    """Write a new restore detection marker to every reachable database and bucket, and return the marker.
+
+    If an unreconciled restore is detected, write no marker and return None.
 
     Raises:
-        TieringError: one of the stores named in `needs` cannot be read or written.
+        TieringError: A database or bucket in `needs` cannot be read or written.
     """
     check = _MarkCheck(stores, needs).require_owner("write a high-water mark")
     return None if check.record_divergences() else check.advance()
 
 
 def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advances: bool) -> None:
-    """Before a move's step, refuse if the stores diverge and, if `advances`, write a new high-water mark.
+    """Before a step of a move, raise NotReconciled if a database or bucket was restored and not reconciled.
 
-    This combines `require_reconciled` and `advance_marks` in one cheap check.
+    With `advances`, also write a new restore detection marker. This is cheaper than doing the two things separately.
     """
     check = _MarkCheck(stores, needs, is_hasty=True).require_owner(operation)
     if not stores.is_reconciling:
@@ -105,12 +116,13 @@ def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advanc
 
 
 def require_reconciled_read(stores: Stores, dataset: Dataset, begin: datetime) -> None:
-    """Refuse to read a dataset from `begin` on if diverged stores could cause missing rows. Read-only.
+    """Refuse to read a dataset's rows from `begin` onward if an unreconciled restore could make the result incomplete.
 
-    Only the stores that hold the dataset's hot and warm rows are checked: a missing lake object fails the read itself.
+    Only the databases with the hot and warm rows are checked, because a missing Parquet file fails the read anyway.
 
     Raises:
-        NotReconciled: the stores diverge, and either history has moved rows from `begin` or later.
+        NotReconciled: A database was restored, and rows from `begin` or later had been moved before or after the
+            restore.
     """
     needs = stores_of(stores, dataset)
     if stores.is_reconciling:
@@ -133,14 +145,16 @@ def require_reconciled_read(stores: Stores, dataset: Dataset, begin: datetime) -
 
 
 def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
-    """Name the stores outside the ledger's database that hold a dataset's hot and warm rows."""
+    """Return the names of the databases that hold a dataset's hot and warm rows, other than the metadata database."""
     table_stores = [] if stores.is_one_database else [HOT_POSTGRES]
     names: list[str] = select_by_kind(dataset, table=table_stores, documents=[HOT_MONGO, WARM_MONGO], files=[])
     return frozenset(names)
 
 
 def detect_used_lake(stores: Stores) -> None:
-    """Record a divergence, which blocks reads, if a new ledger is installed over a lake that was already used."""
+    """Block reads until `tiering reconcile` has run, if new, empty metadata tables are used with a bucket that was in
+    use.
+    """
     if mark_ledger.is_ledger_unused(stores.warm):
         check = _MarkCheck(stores, only={LAKE})
         if any(divergence.kind is DivergenceKind.AHEAD for divergence in check.found):
@@ -148,7 +162,10 @@ def detect_used_lake(stores: Stores) -> None:
 
 
 def declare_divergence(stores: Stores, reason: str) -> None:
-    """Declare that the stores diverge, in the ledger and in the lake. Either is enough if the other fails."""
+    """Record that a restore has happened, which blocks moves until `tiering reconcile` runs.
+
+    This is written to both the metadata database and S3. It is enough if one of the writes succeeds.
+    """
     token = secrets.token_hex(16)
     try:
         mark_ledger.record_divergences(
@@ -162,34 +179,40 @@ def declare_divergence(stores: Stores, reason: str) -> None:
 
 
 def declare_in_bucket(objects: Bucket, reason: str) -> None:
-    """Declare that the stores diverge, in the lake's bucket alone: during a recovery there may be no database."""
+    """Record on S3 that a restore has happened, which blocks moves. This works during a recovery, when no database is
+    running.
+    """
     LakeHolder(objects).declare(secrets.token_hex(16), reason)
 
 
 def abandoned_mark(stores: Stores, store: str) -> Mark | None:
-    """Return a store's newest mark that is missing from the ledger, as after a ledger restore; else None."""
+    """Return the newest restore detection marker in `store` that the metadata database does not know, or None.
+
+    Such a marker means that the metadata database was restored to an earlier time.
+    """
     check = _MarkCheck(stores, {store}, only={store})
     return max((mark for mark in check.marks if mark.token not in check.known), default=None)
 
 
 def newest_mark_number(stores: Stores, store: str) -> int:
-    """Return the number of a store's newest mark; 0 if it has none."""
+    """Return the number of the newest restore detection marker in a database or bucket, or 0 if it has none."""
     return max((mark.number for mark in _MarkCheck(stores, {store}, only={store}).marks), default=0)
 
 
 def skip_used_ids(stores: Stores) -> None:
-    """Advance the ledger's sequences past the ids issued before a restore, so that names with ids are not reused."""
+    """Advance the metadata tables' sequences past the IDs issued before a restore, so that no object name is reused."""
     _MarkCheck(stores, EVERY_STORE, is_thorough=True).skip_used_ids()
 
 
 def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | None = None) -> None:
-    """Accept the stores' present state, and let moves and the sweep run again. Can be killed and repeated.
+    """Accept the current state of all databases and buckets after a restore, so that moves and cleanup can run again.
 
-    A reconciliation's `summary` is audited in the same transaction. If moves resumed without that row, the next
-    reconciliation would repeat this one's deletes on newer rows.
+    This is safe to interrupt and repeat. The reconciliation's `summary` is written to the audit trail in the same
+    transaction. If moves resumed without that record, the next reconciliation would repeat this one's deletes on newer
+    rows.
 
     Raises:
-        TieringError: a configured store is unreachable. The divergence stays.
+        TieringError: A configured database or bucket is unreachable. Moves stay blocked.
     """
     check = _MarkCheck(stores, EVERY_STORE, is_thorough=True)
     # Record first: once the new mark is written, the stores no longer show the divergence.
@@ -213,7 +236,9 @@ def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | Non
 
 
 def outdated_keys(stores: Stores) -> list[str]:
-    """List the keys of the lake's marks that a confirmed later mark has replaced, for the sweep."""
+    """List the S3 keys of old restore detection markers, which the cleanup job can delete because a newer one is
+    confirmed.
+    """
     confirmed = mark_ledger.read_state(stores.warm).confirmed.get(LAKE, 0)
     lake = LakeHolder(stores.objects)
     # The confirmed mark itself must stay, or the lake would appear to be behind.
@@ -226,13 +251,15 @@ def _declared_divergence(token: str, reason: str) -> Divergence:
 
 @dataclass
 class _MarkCheck:
-    """A comparison of the stores' high-water marks with the ledger. It runs when the instance is created.
+    """Detects restores by comparing the marker in each database and bucket with Tiering's metadata.
+
+    The comparison runs when the instance is created.
 
     Attributes:
-        needs: the stores whose errors are raised. The others are left out if they are unreachable.
-        only: the stores to read.
-        is_thorough: also read the lake's older marks, where one of an abandoned history may have arrived late.
-        is_hasty: do not wait again for a store that was unreachable a moment ago, unless it is needed.
+        needs: The databases and buckets whose errors are raised. Others are skipped if they are unreachable.
+        only: The databases and buckets to read.
+        is_thorough: Whether to read older markers on S3 too, because one from before a restore may have arrived late.
+        is_hasty: Whether to skip systems that were unreachable a moment ago, unless they are in `needs`.
     """
 
     stores: Stores
@@ -279,7 +306,9 @@ class _MarkCheck:
 
     @contextmanager
     def _tolerate_unreachable(self, name: str) -> Iterator[None]:
-        """Raise the errors of a needed store. Log those of any other, and let moves skip it for `RETRY_SECONDS`."""
+        """Log and suppress errors from a database or bucket that is not needed, and let moves skip it for
+        `RETRY_SECONDS`.
+        """
         try:
             yield
         except errors.TieringError as exc:
@@ -301,7 +330,9 @@ class _MarkCheck:
     def _lake_divergences(
         self, lake: LakeHolder, held_marks: HeldMarks, divergence: Divergence | None
     ) -> Iterator[Divergence]:
-        """Yield the lake's divergence with its horizons filled in, and any shown by declarations or audit anchors."""
+        """Yield the signs on S3 that a restore has happened: a mismatching marker, a declared restore or an unknown
+        audit hash.
+        """
         if divergence:
             # The lake's marks were read from their keys, which do not have the horizons.
             if held_marks.marks:
@@ -321,14 +352,18 @@ class _MarkCheck:
                 yield _declared_divergence(token, lake.read_reason(token))
 
     def record_divergences(self) -> tuple[Divergence, ...]:
-        """Record the new divergences, and return all divergences. A read-only or missing ledger records nothing."""
+        """Save newly found signs of a restore, and return all of them. Nothing is saved if the metadata database is not
+        writable.
+        """
         if self.new:
             with suppress(errors.StoreUnavailable, errors.NotFound, errors.AccessDenied):
                 mark_ledger.record_divergences(self.stores.warm, self.new, self.state.settled)
         return self.found
 
     def require_owner(self, operation: str) -> _MarkCheck:
-        """Raise NotOwner unless the database owns the stores that were read. Return this check."""
+        """Raise NotOwner unless the buckets and MongoDB servers that were read belong to this database. Return
+        `self`.
+        """
         ownership = self.stores.ownership
         # `require` writes a claim to the stores that lack one. While the stores diverge they are only surveyed, because
         # a replaced server must stay empty until it is restored.
@@ -338,17 +373,19 @@ class _MarkCheck:
         return self
 
     def require_no_divergence(self, operation: str) -> None:
-        """Raise NotReconciled if the stores diverge."""
+        """Raise NotReconciled if a database or bucket was restored and `tiering reconcile` has not run yet."""
         if self.record_divergences():
             raise marks.divergence_error(operation, "refused", self.found)
 
     def new_mark(self) -> Mark:
-        """Commit a mark in the ledger."""
+        """Create the next restore detection marker in the metadata database, and return it."""
         dataset_names = (dataset.name for dataset in self.stores.policies.datasets)
         return mark_ledger.add_mark(self.stores.warm, secrets.token_hex(16), dataset_names)
 
     def advance(self) -> Mark:
-        """Commit a new mark in the ledger, write it to the reachable stores, and confirm each successful write."""
+        """Create a new restore detection marker, write it to each reachable database and bucket, and record which ones
+        have it.
+        """
         # A crash is safe at any point: no store gets a mark that the ledger lacks, and the ledger confirms no mark that
         # a store lacks.
         mark = self.new_mark()
@@ -362,7 +399,9 @@ class _MarkCheck:
         return mark
 
     def skip_used_ids(self) -> None:
-        """Advance the ledger's sequences past the ids in any marks that the ledger does not know."""
+        """Advance the metadata tables' sequences past the IDs that, according to the markers, were issued before a
+        restore.
+        """
         unknown_marks: list[Mark] = []
         for name, held_marks in self.held.items():
             if mark := max((mark for mark in held_marks.marks if mark.token not in self.known), default=None):

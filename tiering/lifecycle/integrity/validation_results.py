@@ -1,8 +1,8 @@
-"""Store and read the validation results of checkpoints, in the JSON format of Great Expectations.
+"""Store and read the results of data quality checks, in the JSON format of Great Expectations.
 
-A result is stored in two parts. The verdicts and counts contain no value from any row. Everything else is a *sample*:
-unexpected values and rows, observed values such as a maximum, and the text of exceptions, which may quote a value.
-Erasing, deleting or withholding the samples therefore needs no search, and leaves a valid result.
+Each result is stored in two parts. The first has the verdicts and counts, and contains no values from rows. The second,
+the *samples*, has everything that may contain such values: failing rows, observed values such as a maximum, and
+exception messages. The samples can therefore be erased or hidden without a search, and the result stays valid.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tiering.stores.postgres.connection import Postgres
 RESULT_BYTES_MAX = 256 << 10
 SAMPLES_BYTES_MAX = 64 << 10
 RESULTS_MAX = 1000
-"""The sweep keeps this many passed and this many failed results of each dataset, and those of quarantined units."""
+"""How many passed and how many failed data quality results are kept per dataset, besides those of quarantined data."""
 
 DATA_DOCS_PATH = "/data-docs/"
 NO_DATA_DOCS_LINK = (
@@ -46,7 +46,9 @@ _NO_EXCEPTION = {"raised_exception": False, "exception_message": None, "exceptio
 _HIDDEN_EXCEPTION = {"raised_exception": True, "exception_message": "(not shown)", "exception_traceback": ""}
 _SAMPLE_LIMITS = ((20, 500), (5, 200), (2, 80))
 _ARGUMENT_LIMITS = ((1000, 10_000), (50, 1000), (5, 200))
-"""The longest list and the longest text to keep. Each pair is tried in turn, until the JSON is small enough."""
+"""Increasingly strict (list length, text length) limits, which are tried in turn until the stored JSON is small
+enough.
+"""
 
 _KEYS_MAX = 200
 _DEPTH_MAX = 12
@@ -56,12 +58,13 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class StoredResult:
-    """A result as it was read from the ledger.
+    """A data quality result that was read from Tiering's metadata tables.
 
     Attributes:
-        validation: the JSON of an `ExpectationSuiteValidationResult`.
-        samples: "shown", "none" if it had none, "removed" by an erasure or a delete, or "withheld" from this reader.
-        of_unit: all stored results of the same unit.
+        validation: The JSON of an `ExpectationSuiteValidationResult`.
+        samples: The status of the sample rows: "shown", "none", "removed" by an erasure or a delete, or "withheld" from
+            this reader.
+        of_unit: All stored results for the same time range.
     """
 
     record: ResultRecord
@@ -71,7 +74,9 @@ class StoredResult:
 
 
 def store_result(connection: Connection, move: MoveRecord, validation: Mapping[str, Any] | None, passed: bool) -> None:
-    """Store a checkpoint's result in the transaction that records its verdict, in place of an earlier attempt's."""
+    """Save the result of a move's data quality checks in the caller's transaction, replacing that of an earlier
+    attempt.
+    """
     if validation is None:
         return
     results = validation["results"]
@@ -95,10 +100,8 @@ def _escape_non_ascii(text: str) -> str:
 def read_result(
     database: Postgres, unit: str, transition: str | None = None, *, with_samples: bool = True
 ) -> StoredResult:
-    """Read a unit's result for a transition, or its newest one.
-
-    Raises:
-        NotFound: there is no such result.
+    """Read the data quality result of a time range, for one kind of move or else the newest. Raise NotFound if there is
+    none.
     """
     with database.transaction("read the result of", unit, read_only=True) as connection:
         records = validations.list_results(connection, unit.partition("/")[0], unit)
@@ -129,41 +132,47 @@ def read_result(
 
 
 def list_results(database: Postgres, dataset: str | None, *, only_failed: bool, limit: int) -> list[ResultRecord]:
-    """List the results of quarantined units, and then the newest ones."""
+    """List the stored data quality results: first those of quarantined time ranges, and then the newest."""
     with database.transaction("list", "validation results", read_only=True) as connection:
         return validations.list_results(connection, dataset, only_failed=only_failed, limit=limit)
 
 
 def newest_by_unit(database: Postgres, dataset: str) -> dict[str, ResultRecord]:
-    """Map the names of a dataset's units to their newest results. Empty if this role cannot read results."""
+    """Return the newest data quality result of each time range, by name. Empty if the database role may not read
+    results.
+    """
     with database.transaction("list results of", dataset, read_only=True) as connection:
         records = validations.list_results(connection, dataset) if validations.can_read_table(connection) else []
     return {record.unit: record for record in sorted(records, key=lambda record: record.checked_at)}
 
 
 def describe_result(settings: Settings, record: ResultRecord) -> Json:
-    """Return a result's summary with its link, as commands print it."""
+    """Return the summary of a data quality result, with a link to its report page, for the output of commands."""
     return asdict(record) | {"data_docs": data_docs_url(settings, result_page(record.unit, record.transition))}
 
 
 def to_text(validation: Json) -> str:
-    """Write a result as indented JSON, with JSON's escapes for the characters that a terminal would act on."""
+    """Format a data quality result as indented JSON, with terminal control characters escaped."""
     text = json.dumps(validation, indent=2, ensure_ascii=False)
     return "".join(char if char.isprintable() or char == "\n" else json.dumps(char)[1:-1] for char in text)
 
 
 def result_page(unit: str, transition: str = "") -> str:
-    """Return the path of a result's page, relative to the index. Without a transition it shows the newest result."""
+    """Return the relative URL of a time range's data quality report. Without `transition`, it shows the newest
+    result.
+    """
     return quote(f"validations/{unit}/{transition}".rstrip("/"))
 
 
 def index_page(dataset: str) -> str:
-    """Return the path of the list of a dataset's results, relative to the index."""
+    """Return the relative URL of the page that lists a dataset's data quality results."""
     return f"?dataset={quote(dataset)}"
 
 
 def data_docs_url(settings: Settings, page: str = "") -> str | None:
-    """Return the URL of a page of Data Docs, without credentials. None if the monitor's address is unknown."""
+    """Return the URL of a data quality report page, without credentials, or None if the monitor's address is
+    unknown.
+    """
     try:
         url = urlsplit(settings.monitor_external_url or settings.monitor_url or "")
     except ValueError:
@@ -175,10 +184,11 @@ def data_docs_url(settings: Settings, page: str = "") -> str | None:
 
 
 def split_samples(validation: Mapping[str, Any]) -> tuple[str, str | None]:
-    """Return a result without its samples, and the samples by position, as JSON of bounded size.
+    """Split a data quality result into two JSON texts of limited size: one without any row values, and one with the
+    samples.
 
-    Long lists and texts are shortened first. If that is not enough, expectations are left out, passed ones first; the
-    statistics still count them.
+    Long lists and texts are shortened first. If that is not enough, expectations are left out, starting with those that
+    passed. The statistics still count them.
     """
     parts = [_split_result(result) for result in validation["results"]]
     head = {key: value for key, value in validation.items() if key != "results"}
@@ -209,7 +219,7 @@ def split_samples(validation: Mapping[str, Any]) -> tuple[str, str | None]:
 
 
 def join_samples(validation: Json, samples: Mapping[str, Json]) -> Json:
-    """Put the samples back into a result: the inverse of `split_samples`."""
+    """Put the separately stored sample rows back into a data quality result. This reverses `split_samples`."""
     results = list(validation["results"])
     for index, sample in samples.items():
         bare_result = results[int(index)]
@@ -255,7 +265,9 @@ def _sort_failed_first(parts: list[tuple[Json, Json]]) -> list[tuple[int, tuple[
 def _shorten_to_fit(
     items: Mapping[int, Json], limits: tuple[tuple[int, int], ...], size_bytes_max: int
 ) -> dict[int, Json]:
-    """Shorten the items until they fit. If the shortest form is too large, keep the first ones that fit."""
+    """Shorten JSON items until together they fit in `size_bytes_max`. If they never do, keep the first ones that
+    fit.
+    """
     kept_items: dict[int, Json] = {}
     for items_max, text_max in limits:
         kept_items = {}

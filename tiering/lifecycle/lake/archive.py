@@ -1,7 +1,8 @@
-"""ARCHIVE for the lake: move a cold unit's Parquet object to a colder storage class, under the same key.
+"""Move a Parquet file on S3 to a colder storage class, keeping its key.
 
-An object in DEEP_ARCHIVE must be restored before it can be read, so it is removed from the Iceberg table, where it
-would break external readers. The ledger still lists it, and a read reports when it will be ready (readable.py).
+A file in DEEP_ARCHIVE must be restored before it can be read. It is therefore removed from the Iceberg table, where it
+would break external readers. Tiering's own metadata still lists it, and a query reports when it will be ready (see
+readable.py).
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from tiering.stores.ledger.records import MoveRecord
 
 
 class LakeObjectArchival(TransitionEffects):
-    """Changes the storage class of a cold unit's object."""
+    """Changes the S3 storage class of the Parquet file that holds one time range."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the object and its target storage class."""
+        """Record which Parquet file will change its S3 storage class, and the class that it will get."""
         unit = context.unit_record(Tier.COLD)
         target_class = unit.storage_class
         if next_step := next_class(context.dataset.storage, unit.storage_class, unit.unit.end, context.now):
@@ -56,10 +57,8 @@ class LakeObjectArchival(TransitionEffects):
         return context.advance_and_commit(State.COPIED, bytes_after=stat.size, details=details)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Compare the object's metadata with the unit's ledger record.
-
-        Raises:
-            CorruptCopy: the size, hash or storage class is not the expected one.
+        """Check the S3 object's size, hash and storage class after the change of class. Raise CorruptCopy if any is
+        wrong.
         """
         unit = context.unit_record(Tier.COLD)
         target_class = context.record.class_change.storage_class
@@ -79,7 +78,9 @@ class LakeObjectArchival(TransitionEffects):
         return context.mark_verified()
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Record the storage class. A deep-archived object leaves the Iceberg table in the same transaction."""
+        """Record a Parquet file's new storage class. If that is deep archive, also remove the file from the Iceberg
+        table.
+        """
         stores = context.stores
         name = context.dataset.name
         details = context.record.class_change

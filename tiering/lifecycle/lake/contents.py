@@ -1,4 +1,6 @@
-"""Interpret the batches of a lake file, which has either a table's rows or documents."""
+"""Convert and checksum the Arrow batches read from a Parquet file, which holds either table rows or MongoDB
+documents.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from tiering.stores.postgres import fingerprint as pghash
 
 
 def as_raw_batch(column: pa.Array) -> RawBatch:
-    """View a lake file's raw BSON column as a batch, without copying."""
+    """Wrap the raw BSON column of a Parquet file as a batch of documents, without copying the data."""
     _, offsets, data = column.buffers()
     ends = np.frombuffer(offsets, np.int32)[column.offset : column.offset + len(column) + 1].astype(np.int64)
     return RawBatch(memoryview(data), ends)
@@ -23,7 +25,9 @@ def as_raw_batch(column: pa.Array) -> RawBatch:
 def fingerprint_file(
     dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...], version: int = FINGERPRINT_VERSION
 ) -> Fingerprint:
-    """Fingerprint the batches of a lake file: its raw documents or, for a table, the given columns in `version`."""
+    """Compute the checksum of a Parquet file's batches: of the raw BSON for documents, or of `columns` for table
+    rows.
+    """
     if dataset.form is Form.DOCUMENTS:
         return hash_batches(as_raw_batch(batch.column(RAW_COLUMN)) for batch in batches)
     return pghash.fingerprint_batches(batches, columns, dataset.key, version)

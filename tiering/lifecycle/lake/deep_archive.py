@@ -37,7 +37,7 @@ def find_objects(
     end: datetime | None = None,
     prefix: str = "",
 ) -> list[ObjectRecord]:
-    """List the recorded objects, filtered by dataset, by units that overlap `[begin, end)`, or by key prefix."""
+    """List the S3 objects that Tiering has recorded, optionally filtered by dataset, time range or key prefix."""
     with stores.warm.transaction("list", "objects", read_only=True) as connection:
         rows = list_objects(connection, dataset=dataset.name if dataset else None, prefix=prefix)
     if begin is None and end is None:
@@ -55,7 +55,9 @@ def find_objects(
 
 
 def require_selection(dataset: str | None, prefix: str) -> None:
-    """Raise PermanentError if a request for restores names neither a dataset nor a prefix."""
+    """Raise PermanentError if a request to restore objects from S3 deep archive names neither a dataset nor a
+    prefix.
+    """
     if not dataset and not prefix:
         hint = (
             "Select the objects with --dataset or --prefix. This is required because restores from deep archive are "
@@ -99,7 +101,7 @@ def request_restores(
 def request_restore(
     stores: Stores, record: ObjectRecord, now: datetime, days: int, speed: str, *, is_renewed: bool = False
 ) -> ObjectRecord:
-    """Request one object's restore, unless it is in progress or finished, and record its state.
+    """Ask S3 to restore one object from deep archive, unless that is already in progress or done, and record its state.
 
     Returns:
         The updated record. `ready_at` is None if the object can be read now.
@@ -140,7 +142,7 @@ def _with_restore_status(old_record: ObjectRecord, status: RestoreStatus, now: d
 
 
 def poll_restores(stores: Stores, now: datetime, actor: str, *, dataset: str | None = None) -> list[RestoreChange]:
-    """Poll every pending or finished restore once, and return those whose state has changed.
+    """Ask S3 once about each restore from deep archive that is pending or due to expire, and return those that changed.
 
     Safe to run concurrently and after a crash; each change is returned to exactly one caller.
     """

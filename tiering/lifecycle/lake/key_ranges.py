@@ -1,4 +1,4 @@
-"""Record each lake file's minimum and maximum key values, so that queries can skip the file.
+"""Record the minimum and maximum key values of each Parquet file, so that queries can skip the file.
 
 A file without recorded ranges is always read.
 """
@@ -25,13 +25,15 @@ _FILES_PER_COMMIT = 200
 
 
 def measure_key_ranges(stores: Stores, dataset: Dataset, record: UnitRecord) -> dict[int, tuple[Any, Any]]:
-    """Read the ranges of the key's columns, except the time, from a file in the lake."""
+    """Read the minimum and maximum of each key column, except the time column, from a Parquet file on S3."""
     with stores.objects.open(stores.key(record.location)) as file:
         return read_value_ranges(file, set(dataset.key) - {dataset.time_column}, record.location)
 
 
 def record_missing_ranges(stores: Stores, dataset: Dataset) -> None:
-    """Record key ranges for files that lack them: those from an earlier release, an undo or a reconciliation."""
+    """Record the minimum and maximum key values of the Parquet files that lack them, such as files from an older
+    release.
+    """
     if dataset.form is not Form.TABLE:
         return
     with stores.warm.transaction("list key ranges of", dataset.name, read_only=True) as connection:

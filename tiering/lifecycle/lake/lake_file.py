@@ -1,8 +1,8 @@
-"""A unit's Parquet object in the lake: write it, verify it by reading it back, publish it and fetch it.
+"""Write the Parquet file of one time range to S3, verify it, add it to the Iceberg table, and download it.
 
-An object is written once, under a key that contains its hash. The key is recorded in the ledger before the upload, so
-the sweep never mistakes the object for an orphan. Publishing updates the Iceberg pointer, the ledger and the warm
-table in one PostgreSQL transaction.
+Each file is written once, under a key that contains its hash. The key is recorded before the upload, so the cleanup job
+never mistakes the file for an orphan. One PostgreSQL transaction then updates the Iceberg table, Tiering's metadata and
+the warm table together.
 """
 
 from __future__ import annotations
@@ -57,10 +57,11 @@ from tiering.stores.warm.segments import Segments, array_columns
 
 
 def lake_key(unit: Unit, length: Span, sha256: str) -> str:
-    """Return the object key of a unit's file: `lake/market_bars/year=2024/month=01/20240105-g1-<hash>.parquet`.
+    """Return the S3 key of a time range's Parquet file:
+    `lake/market_bars/year=2024/month=01/20240105-g1-<hash>.parquet`.
 
-    Any engine understands the Hive-style path. With the hash, a key always means the same content: a repeated write is
-    harmless, and a write whose outcome is unknown can be checked by reading.
+    Every query engine understands this Hive-style path. Because of the hash, the same key always has the same content.
+    A repeated upload is therefore harmless, and an upload with an unknown outcome can be checked by reading.
     """
     path = f"year={unit.begin:%Y}"
     if length.months < 12:
@@ -70,7 +71,7 @@ def lake_key(unit: Unit, length: Span, sha256: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class LocalLakeFile:
-    """A lake file that is written, but not yet uploaded."""
+    """A Parquet file that has been written to local disk, but not yet uploaded to S3."""
 
     stores: Stores
     content: IO[bytes]
@@ -79,7 +80,9 @@ class LocalLakeFile:
     def upload(
         self, unit: Unit, key: str, locked_until: datetime | None = None, storage_class: str | None = None
     ) -> UnitRecord:
-        """Upload the file under a key that contains its hash, and describe it as a copy of the unit."""
+        """Upload the Parquet file to S3 under `key`, which must contain its hash, and return a record of where the rows
+        now are.
+        """
         size = self.receipt.size_bytes
         sha256 = self.receipt.sha256
         self.content.seek(0)
@@ -108,9 +111,10 @@ def write_lake_file(
     footer: Mapping[str, str] | None = None,
     expected_rows: int = 0,
 ) -> Iterator[LocalLakeFile]:
-    """Write batches in the dataset's order to an unlinked file, which the kernel frees even after a kill.
+    """Write Arrow batches to a temporary Parquet file, in the dataset's sort order. The file vanishes even after a
+    kill.
 
-    With `expected_rows`, a lack of scratch space is noticed early, and raises StoreFull.
+    If `expected_rows` is given, a lack of disk space is noticed early and raises StoreFull.
     """
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
         order = dataset.sort or dataset.key
@@ -131,7 +135,9 @@ def write_lake_file(
 
 
 def warm_relation(context: MoveContext, columns: tuple[Column, ...]) -> sql.Composable:
-    """Return the SQL relation that yields the unit's warm rows, whether or not they are compressed."""
+    """Return a SQL table expression for the warm rows of the time range being moved, whether or not they are
+    compressed.
+    """
     unit = context.unit_record(Tier.WARM)
     with context.stores.warm.transaction("find", str(context.unit)) as connection:
         return context.stores.warm_tables.relation(connection, context.dataset, unit, columns)
@@ -147,7 +153,9 @@ def write_object(
     batch_filter: BatchFilter = iter,
     state: State = State.COPIED,
 ) -> MoveRecord:
-    """Export a SQL relation as the move's lake file. If `batch_filter` raises for the rows, nothing is uploaded."""
+    """Export the rows of a SQL table expression to a Parquet file on S3. If `batch_filter` raises, nothing is
+    uploaded.
+    """
     with closing(read_rows(context, relation, columns)) as batches:
         return write_batches(context, batch_filter(batches), columns, lambda: copy_step_details(state), state)
 
@@ -193,10 +201,10 @@ def write_batches(
 
 
 def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], units: Iterable[Unit] = ()) -> None:
-    """Create or evolve a dataset's Iceberg table.
+    """Create a dataset's Iceberg table, or update its columns.
 
-    It is unpartitioned if a file could span two months, as an owner's partitions may, or the time is a number. Readers
-    then skip files by their statistics.
+    The table is not partitioned if a file could span two months, as with the application's own partitions, or if the
+    time column is a number. Readers then skip files by their statistics.
     """
     is_aligned = all(unit.end <= unit_bounds(unit.begin, dataset.unit)[1] for unit in units)
     length = dataset.unit if is_aligned and not dataset.table and time_axis(dataset).is_native else Span()
@@ -204,7 +212,9 @@ def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], 
 
 
 def _object_lock_end(context: MoveContext) -> datetime | None:
-    """Return until when the unit's object is locked: for a dataset with `lock`, until its retention ends."""
+    """Return until when S3 Object Lock should protect the new Parquet file: the end of retention if `lock` is set, else
+    None.
+    """
     objects = context.stores.objects
     retention = context.dataset.policy.retention
     until = due_time(context.unit.end, retention) if context.dataset.lock and retention else None
@@ -226,7 +236,7 @@ def _object_lock_end(context: MoveContext) -> datetime | None:
 def read_rows(
     context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]
 ) -> Generator[pa.RecordBatch, None, None]:
-    """Read a relation's rows in pieces. A table is read over several connections, and segments as arrays."""
+    """Read the rows of a PostgreSQL table or of compressed warm data as Arrow batches, in parallel where possible."""
     stores = context.stores
     read = partial(pgcopy.read_parallel, stores.warm, relation, columns, str(context.unit), scratch=stores.scratch_dir)
     if not isinstance(relation, Segments):
@@ -239,7 +249,9 @@ def read_rows(
 
 
 def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
-    """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
+    """Verify an uploaded Parquet file: check its hash, and compare the checksum of its rows with that of the source
+    rows.
+    """
     subject = str(context.unit)
     field_id_max = context.record.lake_file.field_id_max
     # A column that was added after the export has its initial default in all of these rows.
@@ -268,7 +280,7 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
 
 
 def fingerprint_object(context: MoveContext, columns: tuple[Column, ...]) -> Fingerprint:
-    """Download the move's object, verify its hash, and compute the fingerprint of these columns."""
+    """Download the Parquet file that a move wrote, verify its hash, and compute the checksum of the given columns."""
     with open_lake_file(context.stores, written_record(context)) as file:
         batches = parquet.read_parquet_batches(file, columns, keeps_plain_text=True)
         progress = Progress("read back", str(context.unit), context.record.row_count)
@@ -276,7 +288,9 @@ def fingerprint_object(context: MoveContext, columns: tuple[Column, ...]) -> Fin
 
 
 def _known_fingerprint(context: MoveContext, stamp: str) -> Fingerprint | None:
-    """Return the fingerprint that PostgreSQL computed when the unit was compressed, if no segment has changed since."""
+    """Return the checksum that PostgreSQL computed when these rows were compressed, if the data has not changed
+    since.
+    """
     moves = context.stores.ledger.moves(context.dataset.name, [State.COMMITTED, State.RECLAIMED], context.unit.begin)
     fingerprints = (
         move.compression.compressed_fingerprint for move in moves if stamp and move.compression.segments_stamp == stamp
@@ -285,7 +299,9 @@ def _known_fingerprint(context: MoveContext, stamp: str) -> Fingerprint | None:
 
 
 def _find_unsigned_columns(context: MoveContext, columns: Iterable[Column]) -> frozenset[str]:
-    """Return the columns in which the checkpoint has ruled out negative values. They are cheaper to hash."""
+    """Return the columns in which the data quality checks have ruled out negative values, which makes them cheaper to
+    hash.
+    """
     with suppress(errors.PolicyError):  # the suite was broken after the check; this only costs time
         if not context.record.forced_because:
             return unsigned_columns(load_suite(context.dataset), columns)
@@ -293,7 +309,7 @@ def _find_unsigned_columns(context: MoveContext, columns: Iterable[Column]) -> f
 
 
 def written_record(context: MoveContext) -> UnitRecord:
-    """Build the ledger record of the object that this move has written."""
+    """Build the metadata record (location, size, row count and hash) of the Parquet file that a move has written."""
     move = context.record
     sha256 = move.lake_file.sha256
     return UnitRecord(
@@ -308,10 +324,11 @@ def written_record(context: MoveContext) -> UnitRecord:
 
 
 def publish_object(context: MoveContext, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:
-    """Point the Iceberg table and the ledger at the new object, in the commit's transaction.
+    """Add a move's new Parquet file to the Iceberg table and to Tiering's metadata, in the transaction that commits the
+    move.
 
     Raises:
-        CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
+        CommitConflict: Another commit changed the Iceberg table first. The caller retries the transaction.
     """
     receipt = replace(written_record(context), fingerprint=fingerprint_from_json(context.record.lake_file.fingerprint))
     # A locked object may have been uploaded directly to a colder class (see `first_class`).
@@ -327,9 +344,10 @@ def publish_object(context: MoveContext, connection: Connection, replaces: UnitR
 def swap_cold(
     stores: Stores, connection: Connection, dataset: Dataset, old_copy: Sequence[UnitRecord], new: Sequence[UnitRecord]
 ) -> None:
-    """Replace `old_copy` with `new` in the Iceberg table, and record the new objects in the ledger.
+    """Replace the Parquet files `old_copy` with `new` in the Iceberg table, and record the new files in Tiering's
+    metadata.
 
-    Old objects in deep archive are skipped, because the Iceberg table does not list them.
+    Old files in deep archive are skipped, because the Iceberg table does not list them.
     """
     added = [LakeFile(record.location, record.size_bytes, record.row_count) for record in new]
     removed = [record.location for record in old_copy if record.storage_class is not StorageClass.DEEP_ARCHIVE]
@@ -341,7 +359,9 @@ def swap_cold(
 
 
 def withdraw_object(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
-    """Take a unit's object out of the Iceberg table and trash it, in the commit's transaction."""
+    """Remove a Parquet file from the Iceberg table and mark it for later deletion, in the transaction that commits the
+    move.
+    """
     if old_copy.storage_class is not StorageClass.DEEP_ARCHIVE:
         change_files(connection, context.stores.lake, context.dataset.name, remove=[old_copy.location])
     context.record_trash(connection, "lake", old_copy.location, old_copy.size_bytes)
@@ -349,11 +369,11 @@ def withdraw_object(context: MoveContext, connection: Connection, old_copy: Unit
 
 @contextmanager
 def open_lake_file(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
-    """Download a lake object into an unlinked temporary file and verify its hash.
+    """Download a Parquet file from S3 into a temporary file, and verify its hash.
 
     Raises:
-        CorruptCopy: the size or hash does not match the ledger.
-        StoreFull: the scratch directory has no space for the object.
+        CorruptCopy: The size or hash differs from the recorded value.
+        StoreFull: The scratch directory has no space for the file.
     """
     require_scratch_space(stores.scratch_dir, record.size_bytes, "download", str(record.unit))
     hint = (

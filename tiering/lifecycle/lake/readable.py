@@ -1,4 +1,4 @@
-"""Ensure that lake objects are readable. For one in deep archive, request its restore and raise without waiting."""
+"""Check that Parquet files on S3 can be read now. For files in deep archive, request a restore and raise an error."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ UNREADABLE_CLASS = StorageClass.DEEP_ARCHIVE
 
 
 def is_deep_archived(unit: UnitRecord) -> bool:
-    """Return whether a cold unit's object is in deep archive, and so listed in the ledger but not in Iceberg."""
+    """Return whether a time range's Parquet file is in S3 deep archive. Such a file is not listed in the Iceberg
+    table.
+    """
     return unit.tier is Tier.COLD and unit.storage_class is UNREADABLE_CLASS
 
 
 def require_readable(
     stores: Stores, record: UnitRecord, now: datetime, *, speed: str = "Standard", days: int = RESTORE_DAYS
 ) -> None:
-    """Require that a cold unit's object is readable now. Repeated calls request its restore only once.
+    """Check that a Parquet file can be read now. If it is in S3 deep archive, request a restore, but only once.
 
     Raises:
-        InDeepArchive: the object is being restored; the error has the expected completion time.
+        InDeepArchive: The file is being restored. The error gives the expected completion time.
     """
     if not is_deep_archived(record):
         return
@@ -40,14 +42,18 @@ def require_readable(
 
 
 def require_restored(stores: Stores, record: ObjectRecord, now: datetime) -> None:
-    """Like `require_readable`, for a file that is in deep archive."""
+    """Request the restore of an object in S3 deep archive, and raise InDeepArchive unless the object is already
+    readable.
+    """
     status = deep_archive.request_restore(stores, record, now, RESTORE_DAYS, "Standard")
     if status.ready_at is not None:
         raise _restore_pending_error(f"{record.key} from deep archive", record.dataset, record.key, status.ready_at)
 
 
 def require_all_readable(stores: Stores, records: Iterable[UnitRecord], now: datetime) -> None:
-    """Like `require_readable` for several units: request every restore, then raise for the one that finishes last."""
+    """Request restores for all of these Parquet files that are in deep archive, and raise InDeepArchive for the slowest
+    one.
+    """
     pending_restores: list[errors.InDeepArchive] = []
     for record in records:
         try:
@@ -59,10 +65,9 @@ def require_all_readable(stores: Stores, records: Iterable[UnitRecord], now: dat
 
 
 def require_objects_exist(stores: Stores, records: Sequence[UnitRecord]) -> None:
-    """Check that each cold unit's file exists in the bucket. All `records` must belong to one dataset.
+    """Raise NotReconciled if the Parquet file of any of these time ranges is missing from S3.
 
-    Raises:
-        NotReconciled: an object is missing.
+    All `records` must belong to one dataset.
     """
     cold_records = [record for record in records if record.tier is Tier.COLD]
     if not cold_records:
@@ -84,9 +89,10 @@ def require_objects_exist(stores: Stores, records: Sequence[UnitRecord]) -> None
 
 
 def require_datasets_readable(stores: Stores, datasets: Iterable[str], now: datetime) -> None:
-    """Like `require_all_readable` for every lake object of the datasets.
+    """Request restores for all of these datasets' Parquet files in deep archive, and raise InDeepArchive if any is
+    pending.
 
-    This includes superseded objects, which no unit refers to and whose content is known only by reading them.
+    This includes old, replaced files, because their content is only known by reading them.
     """
     pending_restores = []
     for name in datasets:
@@ -130,7 +136,10 @@ def _restore_pending_error(subject: str, dataset: str, key: str, ready_at: datet
 
 
 def build_object_record(stores: Stores, unit: UnitRecord, etag: str, storage_class: StorageClass) -> ObjectRecord:
-    """Build the `tiering.object` record of a unit's object. Its creation time is the unit's end, where ages start."""
+    """Build the row of the table `tiering.object` that describes a Parquet file.
+
+    The end of the file's time range is used as its creation time, because ages are counted from there.
+    """
     key = stores.key(unit.location)
     cold_unit = unit.unit
     return ObjectRecord(

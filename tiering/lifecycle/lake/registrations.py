@@ -1,4 +1,4 @@
-"""Register the lake's tables in external Iceberg catalogs, and keep those catalogs up to date.
+"""Register Tiering's Iceberg tables in external Iceberg catalogs, and keep those catalogs up to date.
 
 Catalogs are refreshed after each change, and before each sweep deletes files.
 """
@@ -30,7 +30,7 @@ FOLLOW_SECONDS = 30
 """The longest that an operation waits for a catalog to refresh one table."""
 
 _retry_at: dict[tuple[str, str], float] = {}
-"""A catalog and its namespace → the time until which operations skip it after an outage, by the monotonic clock."""
+"""The monotonic time until which an unreachable Iceberg catalog is skipped, keyed by catalog name and namespace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +42,14 @@ class CatalogChanges:
 
 
 def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogChanges:
-    """Register or refresh every lake table in an external catalog, and save the catalog for later refreshes.
+    """Register or refresh all of Tiering's Iceberg tables in an external catalog, and remember the catalog for later
+    refreshes.
 
-    The catalog and namespace are not saved if every table fails.
+    The catalog is not remembered if every table fails.
 
     Raises:
-        NotOwner, NotReconciled: this database's pointers may be outdated, as those of a staging copy are.
+        NotOwner, NotReconciled: This database's Iceberg metadata may be outdated, as in a staging copy or after a
+        restore.
     """
     catalog = _open_catalog(stores, catalog_name, namespace)
     marks.require_reconciled(stores, "lake register", needs=[LAKE])
@@ -61,13 +63,15 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
 
 
 def unregister_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogChanges:
-    """Stop refreshing a catalog, even one that no longer exists, and remove the lake's tables from it."""
+    """Remove Tiering's Iceberg tables from an external catalog, and stop refreshing it even if it no longer exists."""
     registrations.remove_registration(stores.warm, catalog_name, namespace)
     return _change_each_table(stores, catalog_name, _open_catalog(stores, catalog_name, namespace).unregister)
 
 
 def refresh_catalogs(stores: Stores) -> list[TieringError]:
-    """Refresh every remembered catalog that is configured in this process, and return the errors."""
+    """Refresh Tiering's Iceberg tables in each registered external catalog that is configured here, and return the
+    errors.
+    """
     problems: list[TieringError] = []
     for catalog_name, namespace in registrations.list_registrations(stores.warm):
         try:

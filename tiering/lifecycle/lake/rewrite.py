@@ -1,10 +1,8 @@
-"""Rewrite a cold unit's Parquet file without loading it into a database.
+"""Write a changed version of a Parquet file without loading it into a database, for merges, deletes and erasures.
 
-Merges, deletes, conversions and erasures all use this.
-
-The old file streams through Arrow into the new one. Fingerprints are sums over rows, so the new file's is known before
-it is read back: the one that the source database confirmed at the export, less the rows that went, plus those that
-came. No database has to hold the unit to verify it.
+Conversions use this too. The old file is streamed through Arrow into the new one. Because checksums are sums over rows,
+the new file's checksum is known in advance: the old checksum, minus the removed rows, plus the added rows. The new file
+can therefore be verified without a database.
 """
 
 from __future__ import annotations
@@ -38,19 +36,22 @@ from tiering.stores.progress import Progress
 Batches = Iterator[pa.RecordBatch]
 
 RowSelector = Callable[[pa.RecordBatch, int], pa.BooleanArray]
-"""Takes a batch and the position of its first row in the file, and returns a mask without nulls."""
+"""A function that selects rows: it takes a batch and its position in the file, and returns a boolean mask without
+nulls.
+"""
 
 BatchConverter = Callable[[pa.RecordBatch], tuple[Sequence[pa.RecordBatch], Fingerprint]]
-"""Returns new values for some columns of a batch's rows, in their order, and by how much the fingerprint changes."""
+"""A function that returns new values for some columns of a batch, and the resulting change in the checksum."""
 
 
 class FileRewrite:
-    """Streams the rows of a downloaded lake file for a rewrite, and tracks the new file's expected fingerprint.
+    """Streams the rows of a Parquet file while they are removed or changed, and tracks the checksum the new file must
+    have.
 
     `columns` are the columns of the new file.
 
     Attributes:
-        expected: the fingerprint of the rows that `without_rows` or `with_values` has yielded, once it is exhausted.
+        expected: The checksum of all rows that `without_rows` or `with_values` has yielded, once it has finished.
     """
 
     def __init__(
@@ -66,7 +67,9 @@ class FileRewrite:
         self.expected = self._read_fingerprint()
 
     def read(self, columns: Sequence[Column], activity: str) -> Iterator[tuple[pa.RecordBatch, int]]:
-        """Yield some columns of the old rows, each batch with its position. Newer columns have their defaults."""
+        """Yield batches of the old Parquet file with their row positions. Columns that were added later get their
+        default values.
+        """
         file_columns = columns_in_file(self._file, columns)
         batches = read_parquet_batches(self._file, file_columns, keeps_plain_text=True)
         progress = Progress(activity, str(self.record.unit), self.record.row_count)
@@ -91,7 +94,7 @@ class FileRewrite:
                 yield batch.filter(pc.invert(mask))
 
     def with_values(self, convert: BatchConverter) -> Batches:
-        """Yield all rows, with the columns that `convert` replaces."""
+        """Yield all rows of the Parquet file, with some columns replaced by the values that `convert` returns."""
         for batch, _ in self.read(self.columns, "convert"):
             parts, difference = convert(batch)
             self.expected = add_partial_fingerprint(self.expected, difference)
@@ -101,7 +104,9 @@ class FileRewrite:
                 offset += values.num_rows
 
     def unless_empty(self, batches: Batches) -> Batches | None:
-        """Return the batches, or None if there are none. In that case, first verify that every old row was removed."""
+        """Return the batches, or None if there are none. In that case, first verify by checksum that no rows should
+        remain.
+        """
         if (first_batch := next(batches, None)) is not None:
             return chain([first_batch], batches)
         no_rows = fingerprint_file(self.dataset, [], self._hashed_columns)
@@ -109,7 +114,9 @@ class FileRewrite:
         return None
 
     def _read_fingerprint(self) -> Fingerprint:
-        """Return the old rows' fingerprint. It is computed only if the recorded one has other columns or is older."""
+        """Return the checksum of the old Parquet file's rows, recomputing it if the recorded one has other columns or
+        is outdated.
+        """
         recorded = self.record.fingerprint
         if recorded and self.dataset.form is Form.DOCUMENTS:
             return recorded
@@ -129,14 +136,18 @@ class FileRewrite:
 
 @contextmanager
 def open_rewrite(context: MoveContext, old_copy: UnitRecord, columns: tuple[Column, ...]) -> Iterator[FileRewrite]:
-    """Download the file that a move replaces. Raises InDeepArchive, after requesting its restore."""
+    """Download a Parquet file so that it can be rewritten. If it is in deep archive, request a restore and raise
+    InDeepArchive.
+    """
     readable.require_readable(context.stores, old_copy, context.now)
     with lake_file.open_lake_file(context.stores, old_copy) as file:
         yield FileRewrite(context.stores, context.dataset, old_copy, file, columns)
 
 
 def write_verified_file(context: MoveContext, rewrite: FileRewrite, batches: Batches) -> MoveRecord:
-    """Write a table's new rows as the move's file, and take the move to VERIFIED. Without rows, there is no file."""
+    """Write the changed rows to a new Parquet file on S3, verify it, and mark the move VERIFIED. No rows means no
+    file.
+    """
     if (new_rows := rewrite.unless_empty(batches)) is None:
         return context.with_record(context.advance_and_commit(State.COPIED, row_count=0)).mark_verified()
     columns = context.stored_columns()
@@ -149,7 +160,9 @@ def write_verified_file(context: MoveContext, rewrite: FileRewrite, batches: Bat
 def verify_new_file(
     stores: Stores, dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...], expected: Fingerprint
 ) -> Fingerprint:
-    """Read an uploaded file back, and return its fingerprint. Raises a VerificationError unless it is as expected."""
+    """Read an uploaded Parquet file back and return its checksum. Raise a VerificationError if it differs from
+    `expected`.
+    """
     with lake_file.open_lake_file(stores, record) as file:
         batches = read_parquet_batches(file, columns, keeps_plain_text=True)
         progress = Progress("verify", str(record.unit), record.row_count)
@@ -159,7 +172,9 @@ def verify_new_file(
 
 
 def add_partial_fingerprint(total: Fingerprint, part: Fingerprint) -> Fingerprint:
-    """Add a fingerprint that may cover only some columns. A missing column adds nothing, like one that is NULL."""
+    """Add to `total` a checksum that may cover only some columns. Missing columns are treated as NULL, which adds
+    nothing.
+    """
     by_name = {column.name: column for column in part.columns}
     columns = tuple(by_name.get(column.name, ColumnPrint(column.name, 0, 0)) for column in total.columns)
     return total + replace(part, columns=columns)

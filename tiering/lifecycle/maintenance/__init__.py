@@ -1,4 +1,4 @@
-"""Work on cold units outside the scheduled moves: compaction, rehydration and backfill."""
+"""Maintenance of moved data outside the schedule: compaction, temporary copies, backfill, conversion and discarding."""
 
 from lazy_loader import attach_stub
 

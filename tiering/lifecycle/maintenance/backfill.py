@@ -1,9 +1,9 @@
-"""Backfill: write historical rows, or corrections to them, to the lake immediately.
+"""Backfill: write historical rows, or corrections to them, to the cold tier (S3) immediately.
 
-One transaction inserts the rows into the hot table, where every reader sees them. Their units then go through the
-ordinary moves to the lake without waiting for a schedule; a unit that already has a copy gets its next generation. A
-crash before that transaction changes nothing; after it, the next call or flow run continues. Rows that are already
-stored unchanged are skipped, so a backfill is idempotent.
+One transaction inserts the rows into the hot table, where all queries see them. Their time ranges are then moved to S3
+in the usual way, without waiting for a schedule, and merged with any existing data. A crash before that transaction
+changes nothing. After it, the next call or flow run continues the work. Rows that are already stored unchanged are
+skipped, so a backfill is safe to repeat.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.time_settings import database_times
 
 ROUNDS = 12
-"""The limit on planning rounds. A unit needs at most three moves, but other writers may add late rows."""
+"""How often a backfill plans moves before it gives up. Three rounds suffice unless other writers keep adding rows."""
 
 _INPUT_TABLE = "pg_temp.backfill_given"
 _STORED_TABLE = "pg_temp.backfill_there"
@@ -43,11 +43,11 @@ _STORED_TABLE = "pg_temp.backfill_there"
 
 @dataclass(frozen=True, slots=True)
 class BackfillResult:
-    """The result of a backfill.
+    """The result of writing historical rows directly to the cold tier.
 
     Attributes:
-        units: the units that the rows belong to, all of them now in the lake.
-        changed: the number of rows that were new or different.
+        units: The time ranges that the rows belong to. All of them are now on S3.
+        changed: The number of rows that were new or different.
     """
 
     units: tuple[Unit, ...]
@@ -57,15 +57,15 @@ class BackfillResult:
 def backfill_rows(
     stores: Stores, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes], now: datetime, owner: str
 ) -> BackfillResult:
-    """Write rows to the lake, and return when their units are verified and committed there.
+    """Write historical rows to the cold tier, and return once they are verified and committed on S3.
 
-    `lines` holds the rows in COPY text format, in chunks of any size. The last row with a given key wins.
+    `lines` holds the rows in COPY text format, in chunks of any size. If a key occurs twice, the last row wins.
 
     Raises:
-        PermanentError: a unit is too young for the lake, or has expired. Nothing was written.
-        NotReconciled: the stores diverge after a restore or failover. Nothing was written.
-        InDeepArchive: a unit must be restored first; the restore has been requested. Nothing was written.
-        VerificationError: the rows failed a checkpoint. They are written and visible, and their unit is quarantined.
+        PermanentError: A row is too recent for the cold tier, or has expired. Nothing was written.
+        NotReconciled: A database was restored, and `tiering reconcile` has not run yet. Nothing was written.
+        InDeepArchive: An affected file must first be restored, which has been requested. Nothing was written.
+        VerificationError: The rows failed a data quality check. They are stored and visible, but are not moved.
     """
     with closing(stores.hot.connect(f"backfill {dataset.name}")) as connection, map_errors("backfill", dataset.name):
         units = _stage_rows(connection, dataset, read_grid(stores, dataset), columns, lines)
@@ -85,7 +85,9 @@ def backfill_rows(
 def _stage_rows(
     connection: Connection, dataset: Dataset, grid: UnitGrid, columns: tuple[str, ...], lines: Iterable[bytes]
 ) -> tuple[Unit, ...]:
-    """Load the rows into a temporary table with the hot table's types, and return their units."""
+    """Load the input rows into a temporary table with the hot table's column types, and return the time ranges they
+    fall in.
+    """
     hot = identifier(partitions.hot_parent(dataset))
     execute_format(connection, "CREATE TEMP TABLE {} AS SELECT * FROM {} WITH NO DATA", _INPUT_TABLE, hot)
     statement = sql.SQL("COPY {} ({}) FROM STDIN").format(identifier(_INPUT_TABLE), column_list(columns))
@@ -108,7 +110,7 @@ def _stage_rows(
 
 
 def _upsert_rows(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) -> int:
-    """Upsert the new and changed rows into the hot table. For a unit that has left it, they become late rows.
+    """Upsert the new and changed backfill rows into the hot table, and return their number.
 
     Columns that were not given keep their stored values.
     """
@@ -161,7 +163,7 @@ def _upsert_rows(connection: Connection, dataset: Dataset, columns: tuple[str, .
 def _run_moves(
     stores: Stores, dataset: Dataset, units: Collection[Unit], now: datetime, owner: str, *, is_first: bool
 ) -> None:
-    """Run moves until each unit is in the lake with all its rows; see `plan_backfill`."""
+    """Run moves until all rows of the backfilled time ranges are on S3."""
     lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
     for _ in range(ROUNDS):
         residences, _newest = lifecycle.survey_dataset(stores, dataset)

@@ -1,11 +1,11 @@
-"""Compaction: combine small lake files, so that Iceberg readers open fewer files for the same rows.
+"""Compaction: combine small Parquet files, so that Iceberg readers have fewer files to open.
 
-A compacted file replaces its parts in the Iceberg table. The parts stay in the bucket as their units' authoritative
-copies (docs/decisions/0013-compaction.md). The file is read back and its fingerprint compared with the sum of the
-parts' before one transaction publishes it. A crash before that leaves an orphan object for the sweep.
+The combined file replaces the small files in the Iceberg table. The small files stay on S3, and remain Tiering's
+primary copy (see docs/decisions/0013-compaction.md). The combined file is read back and verified by checksum before one
+transaction publishes it. If a crash comes first, the cleanup job deletes the unused file.
 
-A file that is older than a column with a default is compacted even alone, which writes the default into it. So is
-a file of an earlier release with statistics of a UUID column, or with an oversized row group.
+A single file is rewritten too if it lacks a newer column that has a default. The same applies to files from older
+releases that have statistics for a UUID column or an oversized row group.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class CompactionResult:
-    """One compacted file, or one that a dry run would write.
+    """A Parquet file that compaction has written from smaller files, or would write in a dry run.
 
     Attributes:
-        files: the number of parts.
-        bytes_before, bytes_after: the size of the parts and of the result. The latter is 0 in a dry run.
+        files: The number of files that were combined.
+        bytes_before, bytes_after: The size of those files, and of the result. `bytes_after` is 0 in a dry run.
     """
 
     dataset: str
@@ -85,12 +85,12 @@ def compact_dataset(
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
 ) -> list[CompactionResult]:
-    """Compact a dataset's small lake files, and record the key ranges that are missing. Idempotent.
+    """Combine a dataset's small Parquet files into larger ones, and record missing min/max key values. Safe to repeat.
 
     Raises:
-        FingerprintMismatch, CorruptCopy: a file does not match the ledger; its group was left unchanged.
-        CommitConflict: a unit of a group changed meanwhile; the earlier groups have been compacted.
-        NotReconciled: the stores diverge after a restore or failover.
+        FingerprintMismatch, CorruptCopy: A file differs from what was recorded. Its group of files was left unchanged.
+        CommitConflict: A file changed during the compaction. Earlier groups of files have been compacted.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
     """
     with begin_operation(stores, Operation.COMPACT, actor, [dataset], dry_run=dry_run):
         if not dataset.has_rows or not stores.lake.exists(dataset.name):
@@ -214,7 +214,9 @@ def _read_parts(
     columns: tuple[Column, ...],
     fingerprints: list[Fingerprint],
 ) -> Iterator[pa.RecordBatch]:
-    """Read the parts in turn, verifying each one's hash and appending its fingerprint to `fingerprints`."""
+    """Read the Parquet files to be combined one by one, verify their hashes, and append their checksums to
+    `fingerprints`.
+    """
     hashed_columns = compared_columns(dataset, columns)
     defaults = default_row(stores, columns)
     for record in records:
@@ -242,7 +244,9 @@ def _read_parts(
 def _publish_compacted(
     stores: Stores, dataset: Dataset, group: CompactionGroup, new_file: CompactedFile, actor: str
 ) -> None:
-    """Replace the parts, and earlier compacted files of them, with the new file in one transaction."""
+    """Replace the small Parquet files, and earlier combinations of them, with the new combined file in the Iceberg
+    table.
+    """
     with stores.warm.transaction("compact", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         # Compaction holds no lease, so a part may have been merged, expired or erased since it was read. Those commits
         # take this lock too, so the check below stays true until the end of the transaction.

@@ -1,19 +1,17 @@
 """`tiering convert`: apply a migration's value changes to the moved rows, using the user's SQL expressions.
 
-schema/value_changes.py detects such migrations.
+PostgreSQL's catalog does not show what a `USING` clause or a bulk UPDATE did, so schema/value_changes.py detects such
+migrations from hashes of sample rows. It deliberately misses some changes, so that ordinary updates do not stop moves.
 
-The conversion is recorded first, which stops the dataset's moves. Then each unit is rebuilt exactly once. A column
-whose type cannot be widened gets a new field id, because Iceberg cannot change its type.
-
-The catalog does not show what `USING` or a backfill did, so the ledger keeps hashes of sampled hot rows. While a change
-is open no row moves, so one expression fits all moved rows and no reader needs conversion code. The sample misses some
-changes, so that ordinary updates do not stop the moves.
+No rows are moved while a change is unresolved. One expression therefore fits all moved rows, and queries need no
+conversion code. The conversion is recorded first, and then each moved time range is rebuilt exactly once. A column
+whose type cannot be widened gets a new Iceberg field ID, because Iceberg cannot change its type.
 
 Rejected alternatives:
 
-- Applying the expression on every read: DuckDB does not evaluate it as PostgreSQL does, and Iceberg readers would not
-  apply it.
-- Event triggers: they need a superuser, and do not see `UPDATE`.
+- The expression cannot be applied on every read, because DuckDB evaluates it differently than PostgreSQL, and Iceberg
+  readers would not apply it.
+- Event triggers need a superuser, and do not see `UPDATE`.
 """
 
 from __future__ import annotations
@@ -101,13 +99,13 @@ def convert_dataset(
     actor: str,
     progress: Callable[[str, int], None] = lambda unit, total: None,
 ) -> list[UnitRecord]:
-    """Convert the moved rows as requested, and return the units that were rebuilt.
+    """Apply a migration to a table's moved rows as the user requested, and return the time ranges that were rebuilt.
 
-    Changes that need no decision from the user are applied too. Can be killed and repeated.
+    Changes that need no decision from the user are applied too. This is safe to interrupt and repeat.
 
     Raises:
-        BadArgument: a change has no answer, or an answer is not valid. Nothing was converted.
-        HeldError, ObjectLocked, InDeepArchive: a unit cannot be rebuilt now. Nothing was converted.
+        BadArgument: The user's decision for a change is missing or invalid. Nothing was converted.
+        HeldError, ObjectLocked, InDeepArchive: A time range cannot be rebuilt now. Nothing was converted.
     """
     require_convertible(stores, dataset)
     with begin_operation(stores, Operation.CONVERT, actor, [dataset]):
@@ -149,7 +147,9 @@ def convert_dataset(
 
 
 def describe_open_changes(stores: Stores, dataset: Dataset) -> str:
-    """Describe the changes of a table that still need a conversion; empty if there are none."""
+    """Describe the migrations of a table that have not been applied to its moved rows yet, or return "" if there are
+    none.
+    """
     changes = value_changes.read_change_state(stores, dataset).changes
     return ". ".join(describe_changes(dataset, read_layout(stores, dataset), changes)) if changes else ""
 
@@ -157,10 +157,11 @@ def describe_open_changes(stores: Stores, dataset: Dataset) -> str:
 def preview_conversion(
     stores: Stores, dataset: Dataset, request: ConvertRequest, now: datetime
 ) -> tuple[list[UnitRecord], list[ConvertedValue], TimeSettings]:
-    """Preview `convert_dataset`: return the units to rebuild, sample values from the newest, and the time settings.
+    """Preview `tiering convert`: return the time ranges to rebuild, some converted values, and the time zone and date
+    style.
 
-    Raises as `convert_dataset` does. Like any run, this updates Tiering's tables to the hot table's current columns.
-    The user's decisions are not recorded.
+    The errors are those of `convert_dataset`. Like any run, this updates Tiering's tables to the hot table's current
+    columns. The user's decisions are not recorded.
     """
     require_convertible(stores, dataset)
     marks.require_reconciled(stores, "convert", marks.stores_of(stores, dataset))
@@ -186,7 +187,8 @@ def preview_conversion(
 
 
 def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) -> None:
-    """Before an untier, apply the pending conversions that need no decision from the user.
+    """Before moved rows return to the application's table, apply the pending conversions that need no decision from the
+    user.
 
     Raise IncompatibleColumns if any change does need a decision.
     """
@@ -242,9 +244,10 @@ def _find_ids(dataset: Dataset, names: Iterable[str], columns: Sequence[Column],
 
 
 def _reject_inherited_columns(dataset: Dataset, names: Collection[str]) -> None:
-    """Refuse to convert a parent's time or subject column.
+    """Refuse to convert a parent table's time column or person ID column.
 
-    The moved child rows would keep the old values, so an untier or an erasure would miss them.
+    The moved child rows contain copies of these columns. They would keep the old values, so `tiering untier` or an
+    erasure would miss them.
     """
     for name in (dataset.time_column, dataset.subject):
         if name in names and dataset.children and not dataset.parent:
@@ -255,7 +258,7 @@ def _reject_inherited_columns(dataset: Dataset, names: Collection[str]) -> None:
 
 
 def _describe_migration_after_untier(dataset: Dataset, column: str) -> str:
-    """Return the hint for a change that cannot be applied to moved rows: untier first, then migrate.
+    """Return advice for a migration that cannot be applied to moved rows: bring the rows back first, and then migrate.
 
     The migration must be reverted beforehand, because the returned rows could not be told apart from the rows that it
     has already changed.
@@ -271,7 +274,11 @@ def _describe_migration_after_untier(dataset: Dataset, column: str) -> str:
 def _apply_answers(
     dataset: Dataset, layout: ColumnLayout, state: MigrationState, request: ConvertRequest, times: TimeSettings
 ) -> tuple[MigrationState, Conversion, set[int]]:
-    """Validate a request, and return the updated state, the conversion to run, and the field ids now decided."""
+    """Validate the options of `tiering convert`.
+
+    Return the updated migration state, the conversion to run, and the field IDs of the columns that the user has
+    decided on.
+    """
     _reject_inherited_columns(dataset, request.expressions)
     ids = _find_ids(dataset, request.expressions, layout.stored, "column")
     expressions = dict(zip(ids, request.expressions.values(), strict=True))
@@ -338,10 +345,10 @@ def _apply_answers(
 
 
 def _choose_times(dataset: Dataset, layout: ColumnLayout, settled: Set[int], times: TimeSettings) -> TimeSettings:
-    """Choose the time settings for a conversion.
+    """Choose the time zone and date style in which moved rows are converted.
 
-    This is normally `times`. It is UTC if the conversion repeats a cast that, according to the sampled rows, the
-    migration made in UTC.
+    This is normally `times`. It is UTC if the conversion repeats a cast that, judging by the sample rows, the migration
+    made in UTC.
     """
     old_columns = {column.field_id: column for column in layout.stored}
     for column in layout.retyped:
@@ -391,7 +398,7 @@ def _renumber(values: Mapping[int, Value], new_ids: Mapping[int, int]) -> dict[i
 def _record_request(
     stores: Stores, dataset: Dataset, request: ConvertRequest, now: datetime, actor: str
 ) -> TableEvidence:
-    """Check the request, and record it in one transaction with the new columns."""
+    """Validate the options of `tiering convert`, and save them in one transaction together with any new columns."""
     layout, evidence = record_changes(stores, dataset, warns=False)
     settings = read_sql_settings(stores.hot, stores.warm)
     state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request, settings.used)
@@ -455,7 +462,9 @@ def _record_request(
 
 
 def _build_converter(columns: Sequence[LakeColumn], state: MigrationState) -> RowConverter:
-    """Build the converter. Retired columns keep their initial defaults here, because an expression may read them."""
+    """Build the object that converts moved rows. Dropped columns keep their defaults, because an expression may read
+    them.
+    """
     planned = plan_columns([(c.name, c.pg_type, False) for c in columns], {c.name: c.field_id for c in columns})
     stored = [replace(new, initial_default=old.initial_default) for new, old in zip(planned, columns, strict=True)]
     return RowConverter(stored, state.conversion, state.changes)

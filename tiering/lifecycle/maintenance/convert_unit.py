@@ -37,7 +37,7 @@ from tiering.stores.postgres.copy import write_rows
 from tiering.stores.postgres.pieces import split_relation
 
 _PREVIEW_BATCHES = 8
-"""How many batches of a cold unit a preview reads: at most 32 MB, like one piece of a warm unit."""
+"""How many batches of a Parquet file a conversion preview reads, which is at most 32 MB."""
 
 
 def convert_unit(request: CorrectionRequest, unit: Unit, converter: RowConverter) -> None:
@@ -114,7 +114,9 @@ def _convert_table(context: MoveContext, old_copy: UnitRecord, converter: RowCon
 def _find_warm_rows(
     stores: Stores, dataset: Dataset, record: UnitRecord, converter: RowConverter
 ) -> tuple[sql.Composable, set[int]]:
-    """Return a SQL relation for a warm unit's rows, and the field ids of the columns that it yields as text."""
+    """Return a SQL table expression for a time range's warm rows, and the field IDs of the columns that it returns as
+    text.
+    """
     has_segments = record.is_compressed and stores.warm_tables.compressed_types(dataset, converter.columns)
     text_ids = converter.segment_text_ids if has_segments else set()
     with stores.warm.transaction("find", str(record.unit)) as connection:
@@ -124,7 +126,7 @@ def _find_warm_rows(
 def preview_unit(
     stores: Stores, dataset: Dataset, record: UnitRecord, converter: RowConverter, live: Sequence[Column]
 ) -> list[ConvertedValue]:
-    """Convert the first rows of a unit, and return a few values, changed ones first."""
+    """Convert the first rows of a time range as a preview, and return a few values, starting with those that change."""
     subject = record.unit.name
     if record.tier is Tier.WARM:
         relation, text_ids = _find_warm_rows(stores, dataset, record, converter)

@@ -1,7 +1,7 @@
-"""Discard the moved rows of a dropped table: expire all of its units now, whatever their age.
+"""`tiering discard`: expire all moved rows of a table that has been dropped, regardless of their age.
 
-These are ordinary expiries, so a hold stops them, `tiering undo --expired` reverses them, and only the sweep destroys.
-Rows that were between two tiers when the table was dropped expire as the late rows of their unit.
+This is an ordinary expiry. A legal hold prevents it, `tiering undo --expired` reverses it, and only the cleanup job
+deletes the data. Rows that were in the middle of a move when the table was dropped expire too.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from tiering.stores.postgres.rows import sealed
 
 
 def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Residence]:
-    """List the units of a dataset and of its children that `discard_dataset` would take. Read-only.
+    """List the time ranges that `tiering discard` would expire for a dataset and its child tables.
 
     Raises:
-        BadArgument: the dataset's table was not dropped.
-        HeldError, ObjectLocked: a unit is protected.
+        BadArgument: The dataset's table has not been dropped.
+        HeldError, ObjectLocked: Some rows are under legal hold or S3 Object Lock.
     """
     if not is_dropped(stores, dataset):
         hint = (
@@ -78,7 +78,10 @@ def _require_unprotected(stores: Stores, dataset: Dataset, now: datetime) -> Non
 def discard_dataset(
     stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str, progress: Callable[[str], None]
 ) -> list[Residence]:
-    """Trash every row of a dataset and of its children. Can be killed and repeated. Raises as `plan_discard`."""
+    """Expire all moved rows of a dropped table and its child tables. This is safe to interrupt and repeat.
+
+    The errors are those of `plan_discard`.
+    """
     with begin_operation(stores, Operation.DISCARD, actor, dataset.root.family):
         residences = plan_discard(stores, dataset, now)
         with stores.warm.transaction("discard", dataset.name) as connection:
@@ -94,7 +97,9 @@ def discard_dataset(
 
 
 def _cancel_open_moves(stores: Stores, dataset: Dataset) -> None:
-    """Cancel a dataset's open moves. Their sealed tables stay, and the sweep removes their unfinished copies."""
+    """Cancel a dataset's unfinished moves. Their source tables stay, and the cleanup job removes their partial
+    copies.
+    """
     for move in stores.ledger.moves(dataset.name, OPEN_STATES):
         with stores.warm.transaction("discard", move.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             if move_id := takeover.take_unit(connection, move.unit, "discard"):
@@ -103,9 +108,10 @@ def _cancel_open_moves(stores: Stores, dataset: Dataset) -> None:
 
 
 def _iter_copies(stores: Stores, dataset: Dataset) -> Iterator[tuple[Unit, str]]:
-    """Yield each warm or cold unit, and then each unit with a sealed table, together with that table's name.
+    """Yield each time range to discard: first the moved ones, and then those still in a holding table, with that
+    table's name.
 
-    The caller must expire each unit before it takes the next, because later items depend on the ledger's state.
+    The caller must expire each range before it asks for the next, because later items depend on the earlier expiries.
     """
     for record in stores.ledger.units(dataset.name, fingerprints=False):
         if record.tier is not Tier.EXPIRED:
@@ -129,7 +135,10 @@ def _iter_copies(stores: Stores, dataset: Dataset) -> Iterator[tuple[Unit, str]]
 
 
 def _open_expiry(stores: Stores, dataset: Dataset, unit: Unit, sealed_table: str, now: datetime, actor: str) -> int:
-    """Record a ready-to-commit expiry of `sealed_table`, or of the unit's copy if that is empty. Return its id."""
+    """Record an expiry that is ready to commit, and return its move ID.
+
+    It expires the holding table `sealed_table` or, if that name is empty, the time range's warm or cold copy.
+    """
     row_count = sealed.count_rows(stores.hot, dataset, sealed_table) if sealed_table else 0
     with stores.warm.transaction("discard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if takeover.block_moves(connection, unit, "discard"):

@@ -1,9 +1,8 @@
-"""Rehydration: load cold units into temporary read copies, as warm partitions or as collections (documents/).
+"""Rehydration: load rows from Parquet files on S3 into temporary partitions or collections, for fast reading.
 
-The cold object stays authoritative and published. The hash-checked object is loaded under a staging name and verified
-against the ledger's fingerprint. One transaction attaches the copy and records it, so a rerun does only what is
-missing. A move that changes the unit drops the copy in its own commit (`drop_read_copy`), so readers of the warm table
-never see a superseded row.
+The Parquet file remains the primary copy. It is loaded under a staging name and verified by checksum. One transaction
+then attaches and records the temporary copy, so a rerun only does what is missing. A move that changes the time range
+drops the copy when it commits (`drop_read_copy`), so queries never see outdated rows.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ LOCK_ATTEMPTS = 5
 
 @dataclass(frozen=True, slots=True)
 class RehydrationResult:
-    """The outcome of creating or extending the temporary database copy of one cold unit.
+    """The result of loading one time range from S3 into a temporary database copy, or of extending that copy's life.
 
     Attributes:
-        state: "copied", "extended", "waiting" (for the restore of its object), or "as it is".
-        until: when the copy expires.
-        ready_about: when the object will be readable, if the state is "waiting".
+        state: "copied", "extended", "waiting" (for a restore from deep archive), or "as it is".
+        until: When the copy expires.
+        ready_about: When the Parquet file will be readable, if the state is "waiting".
     """
 
     unit: Unit
@@ -56,10 +55,10 @@ class RehydrationResult:
 
 
 def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
-    """Return what rehydrating the range would do. Read-only.
+    """List what loading the period `[begin, end)` from S3 into the database would do for each time range.
 
     Raises:
-        PermanentError: the range is empty, or this is a files dataset.
+        PermanentError: The period is empty, or the dataset consists of files.
     """
     if not dataset.has_rows:
         hint = (
@@ -79,7 +78,9 @@ def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: 
 
 
 def prepare_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
-    """Plan like `preview_rehydration`, and then update the warm table's columns, so that copies can be attached."""
+    """Plan which time ranges to load from S3 into the database, and update the warm table's columns so that they
+    fit.
+    """
     requests = preview_rehydration(stores, dataset, begin, end)
     install_dataset(stores, dataset)
     return requests
@@ -88,7 +89,7 @@ def prepare_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: 
 def rehydrate(
     stores: Stores, dataset: Dataset, begin: datetime, end: datetime, now: datetime, keep_for: Span, actor: str
 ) -> list[RehydrationResult]:
-    """Create read copies of the cold units in `[begin, end)` that last until `now + keep_for`.
+    """Load the rows in `[begin, end)` from S3 into temporary database copies, which last until `now + keep_for`.
 
     A repeated call extends the existing copies and creates the missing ones.
     """
@@ -99,10 +100,12 @@ def rehydrate(
 def rehydrate_unit(
     stores: Stores, dataset: Dataset, request: RequestedUnit, now: datetime, until: datetime, actor: str
 ) -> RehydrationResult:
-    """Create or extend one unit's read copy, or report that its object is still being restored.
+    """Load one time range from S3 into a temporary database copy, or extend the life of an existing copy.
+
+    If the file is still being restored from deep archive, the result says so.
 
     Raises:
-        FingerprintMismatch, CorruptCopy: the object does not match the ledger; nothing was changed.
+        FingerprintMismatch, CorruptCopy: The file differs from what was recorded. Nothing was changed.
     """
     if request.verb is RehydrationAction.NOTHING:
         return RehydrationResult(request.unit, "as it is", request.text)
@@ -146,7 +149,7 @@ def _rehydrate_unit(
 def _create_read_copy(
     stores: Stores, dataset: Dataset, record: UnitRecord, now: datetime, until: datetime, actor: str
 ) -> CopyRecord:
-    """Create and record one unit's read copy."""
+    """Load one time range from S3 into a temporary database copy, and record that copy."""
     unit = record.unit
     with kind_of(dataset).read_copies.create(stores, dataset, record, actor) as (connection, location, size):
         copy = CopyRecord(unit, location, record.row_count, size, now, until)
@@ -158,10 +161,10 @@ def _create_read_copy(
 
 
 def expire_read_copies(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[CopyRecord]:
-    """Drop the expired read copies and return them. Called by the sweep.
+    """Drop the temporary database copies of S3 data that have expired, and return them. The cleanup job calls this.
 
     Raises:
-        TransientError: readers have locked some of the copies; the others were dropped.
+        TransientError: Queries have locked some of the copies. The others were dropped.
     """
     dropped_copies: list[CopyRecord] = []
     problem: errors.TransientError | None = None

@@ -1,4 +1,5 @@
-"""The locks and checks that surround every operation that changes rows.
+"""The locks and safety checks that every operation which changes rows, such as a move or a delete, starts with.
 
-declarations.py lists what each operation needs, and entry.py enforces it.
+declarations.py lists the locks and checks of each operation. `begin_operation` in entry.py takes those locks and runs
+those checks.
 """

@@ -297,9 +297,8 @@ def require_batches_movable(connection: Connection, dataset: Dataset) -> None:
 
 
 def require_detachable(connection: Connection, dataset: Dataset, partition: str = "") -> None:
-    """Raise SchemaMismatch if an obstacle prevents detaching `partition`.
-
-    Without a partition, check for moving late rows in a single statement instead.
+    """Advance the metadata tables' sequences past the IDs that, according to the markers, were issued before a
+    restore.
     """
     obstacles = inventory.find_table_obstacles(connection, dataset, TablePart.PARENT)
     if partition:
