@@ -1,4 +1,4 @@
-"""Pace bulk writes to PostgreSQL: between two short transactions, wait for replicas and for `sweep.wal_budget`."""
+"""Slow down bulk writes to PostgreSQL, by pausing between transactions while replicas or the WAL archive lag behind."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ Reading = TypeVar("Reading")
 
 @dataclass(slots=True)
 class WritePacer:
-    """Paces one operation's writes to one database. A limit of 0 or None is no limit."""
+    """Pauses bulk writes to a database while its replicas or WAL archive are too far behind. 0 or None disables a
+    limit.
+    """
 
     database: Postgres
     subject: str
@@ -36,10 +38,11 @@ class WritePacer:
     _unreadable_limits: set[str] = field(default_factory=set)
 
     def wait(self) -> None:
-        """Return when the next transaction may write. Call it outside a transaction, as often as you like.
+        """Wait until replicas and the WAL archive have caught up enough for the next write. Call this between
+        transactions.
 
         Raises:
-            StoreUnavailable: a replica, slot or archive is too far behind, and is not catching up.
+            StoreUnavailable: A replica, replication slot or archive is too far behind, and is not catching up.
         """
         if time.monotonic() < self._polled_at + POLL_SECONDS:
             return
@@ -84,5 +87,5 @@ class WritePacer:
 
 
 def pacer_of(stores: Stores, database: Postgres, dataset: Dataset) -> WritePacer:
-    """Return a pacer with the policy's limits for a dataset."""
+    """Return an object that pauses bulk writes according to the dataset's limits for replica lag and unarchived WAL."""
     return WritePacer(database, dataset.name, dataset.replica_lag_seconds, stores.policies.budget.wal_bytes)

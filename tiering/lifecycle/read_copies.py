@@ -1,6 +1,6 @@
-"""Create and drop read copies: temporary copies of cold units in the warm database.
+"""Create and drop *read copies*: temporary copies of S3 data in the warm database, which make reading it faster.
 
-maintenance/rehydrate.py decides when.
+maintenance/rehydrate.py decides when to do so.
 """
 
 from __future__ import annotations
@@ -28,35 +28,41 @@ from tiering.stores.warm.rehydrate import drop_read_copy
 
 
 class ReadCopies(Protocol):
-    """The interface for creating and dropping read copies, implemented for tables and for collections."""
+    """The interface for creating and dropping temporary database copies of S3 data, for tables and for collections."""
 
     def has_copy(self, stores: Stores, unit: Unit) -> bool:
-        """Return whether a recorded copy can be relied on to exist."""
+        """Return whether the recorded temporary database copy of a time range really exists."""
 
     def create(
         self, stores: Stores, dataset: Dataset, record: UnitRecord, actor: str
     ) -> AbstractContextManager[tuple[Connection, str, int]]:
-        """Make and verify a copy. Yield the transaction that must record it, its location and its size in bytes."""
+        """Load a time range from S3 into the database and verify it. Yield the transaction to record it in, its name
+        and its size.
+        """
 
     def forget(self, stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
-        """Drop a unit's copy and its record, if it has one."""
+        """Drop the temporary database copy of the time range that starts at `begin`, and its record, if there is
+        one.
+        """
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
-        """Drop the copies that a crash left unrecorded."""
+        """Drop the temporary database copies of S3 data that a crash left unrecorded."""
 
 
 class TableReadCopies:
-    """Keeps read copies as partitions of the warm table, committed together with their ledger records."""
+    """Creates and drops temporary copies of S3 data as partitions of the warm table, for fast reading."""
 
     def has_copy(self, stores: Stores, unit: Unit) -> bool:
-        """Return True, because a table's read copy and its record are committed together."""
+        """Return True, because a table's temporary copy is committed together with its record, and so always exists."""
         return True
 
     @contextmanager
     def create(
         self, stores: Stores, dataset: Dataset, record: UnitRecord, actor: str
     ) -> Iterator[tuple[Connection, str, int]]:
-        """Load a stage table and attach it; LeaseHeld if another run is loading it."""
+        """Load a time range from S3 and attach it to the warm table. Raise LeaseHeld if another process is loading
+        it.
+        """
         unit = record.unit
         columns = record_layout(stores, dataset, actor).stored
 
@@ -78,8 +84,8 @@ class TableReadCopies:
                 yield connection, location, stores.warm_tables.size_bytes(connection, dataset, location)
 
     def forget(self, stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
-        """Detach the partition and drop it."""
+        """Detach and drop the partition that holds a temporary copy of S3 data."""
         drop_read_copy(connection, stores.warm_tables, dataset, begin)
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
-        """Do nothing: a crash leaves only a stage table, which the sweep drops like any other."""
+        """Do nothing. A crash while loading only leaves a staging table, which the cleanup job drops anyway."""

@@ -1,7 +1,7 @@
-"""Find and resolve conflicts between a collection's hot and moved documents (see documents/conflicts.py).
+"""Find and resolve conflicts between hot MongoDB documents and moved documents that have the same `_id`.
 
-A resolution removes nothing. It allows the hot document to replace the moved version, which the next merge or untier
-then puts in the trash, as after any correction.
+Resolving a conflict deletes nothing. It only allows the hot document to replace the moved version. The next merge or
+`tiering untier` does so, and keeps the old version for undo. See documents/conflicts.py.
 """
 
 from __future__ import annotations
@@ -37,20 +37,22 @@ from tiering.stores.mongo.versions import replace_unchanged
 from tiering.stores.opening import Stores
 
 CHECK_INTERVAL = timedelta(hours=20)
-"""Scheduled runs check a collection without conflicts about once a day, because that reads all its hot `_id`s."""
+"""How often scheduled runs look for `_id` conflicts in a collection that had none. Each check reads all hot `_id`s."""
 
 OPERATION = Operation.RESOLVE.verb
 
 
 @dataclass(frozen=True, slots=True)
 class Combination:
-    """Options for combining a hot document with its moved version. See `combine_versions` for the field paths."""
+    """Options for merging the fields of a hot document and its moved version, as passed to `combine_versions`."""
 
     added: Collection[str] = ()
     kept: Collection[str] = ()
 
     def apply(self, pair: VersionPair) -> bytes:
-        """Return the combined document. Raises BadArgument if values cannot be added."""
+        """Merge the hot and moved versions of a document into one. Raise BadArgument if values that should be summed
+        cannot be.
+        """
         try:
             return combine_versions(pair.hot, pair.moved, self.added, self.kept)
         except ValueError as exc:
@@ -60,7 +62,9 @@ class Combination:
 
 @dataclass(frozen=True, slots=True)
 class ConflictDescription:
-    """Both versions of a document in Extended JSON, and the paths that the hot one is `missing`."""
+    """A conflict between the hot and moved versions of a document: both as Extended JSON, and the fields the hot one
+    lacks.
+    """
 
     id: str
     unit: str | None
@@ -70,7 +74,9 @@ class ConflictDescription:
 
 
 def list_conflicts(stores: Stores, dataset: Dataset, id_texts: Collection[str] = ()) -> Iterator[VersionPair]:
-    """Yield the open conflicts: all, or those of some `_id`s, written as a query shows them. Read-only."""
+    """Yield the unresolved conflicts between hot documents and their moved versions, optionally only for some
+    `_id`s.
+    """
     if dataset.hot != "mongodb" or not dataset.is_tiered:
         hint = "For tables, see docs/runbooks/late-rows.md."
         raise errors.BadArgument(
@@ -104,7 +110,7 @@ def describe_conflicts(
 def resolve_conflicts(
     stores: Stores, dataset: Dataset, id_texts: Collection[str], combination: Combination | None, actor: str
 ) -> int:
-    """Resolve conflicts in favour of the hot documents. Can be killed and repeated.
+    """Resolve conflicts between hot and moved documents in favor of the hot ones. This is safe to interrupt and repeat.
 
     With a `combination`, each hot document is first combined with its moved version.
 
@@ -125,7 +131,9 @@ def resolve_conflicts(
 
 
 def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, is_forced: bool) -> int:
-    """Check a collection before its moves are planned, and return the number of its conflicts."""
+    """Look for hot documents that conflict with their moved versions, unless a recent check found none. Return their
+    number.
+    """
     with stores.warm.transaction("count conflicts of", dataset.name, read_only=True) as connection:
         if not is_forced and ledger.has_clean_check(connection, dataset.name, CHECK_INTERVAL):
             return 0
@@ -135,7 +143,9 @@ def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *,
 def check_collection(
     stores: Stores, dataset: Dataset, actor: str, must_combine: Callable[[VersionPair], bool] = lambda pair: False
 ) -> int:
-    """Count and record the open conflicts, and release the quarantined units that no longer have any."""
+    """Count and save the unresolved conflicts between hot and moved documents. Let time ranges without any move
+    again.
+    """
     finder = ConflictFinder(stores, dataset)
     open_keys = set()
     unused_digests = set(finder.resolutions)
@@ -164,7 +174,9 @@ def check_collection(
 
 
 def _delays_expiry(stores: Stores, dataset: Dataset, pair: VersionPair, now: datetime) -> bool:
-    """Return whether both versions are in a unit past its retention, which has to be merged before it can expire."""
+    """Return whether a conflict between two versions of a document keeps their time range from expiring although it is
+    due.
+    """
     unit = pair.unit
     retention = dataset.policy.retention
     hot = hot_collection(stores, dataset)

@@ -21,21 +21,21 @@ def _build_policy(*error_types: type[Exception], attempts: int, pause_seconds: f
 
 
 retry_conflicts = _build_policy(CommitConflict, attempts=8, pause_seconds=0.05)
-"""Retries conflicts on a lock or the Iceberg pointer, which clear in milliseconds. Prefect would take minutes."""
+"""Retries conflicts on a lock or an Iceberg commit, which clear in milliseconds. A Prefect retry would take minutes."""
 
 retry_briefly = _build_policy(CommitConflict, attempts=4, pause_seconds=0.02)
-"""Retries a conflict in one of many batches, with short pauses because they add up."""
+"""Retries a conflict in one of many small batches. Its pauses are short, because they add up."""
 
 retry_while_moving = _build_policy(LeaseHeld, CommitConflict, attempts=30, pause_seconds=0.1)
-"""Waits about half a minute for a run that is moving the unit, or for a lock."""
+"""Retries for about half a minute while another process is moving the same time range or holds a lock."""
 
 retry_patiently = _build_policy(LeaseHeld, CommitConflict, attempts=60, pause_seconds=0.1)
-"""Like `retry_while_moving`, for about a minute."""
+"""Retries for about a minute while another process is moving the same time range or holds a lock."""
 
 retry_not_found = _build_policy(NotFound, attempts=4, pause_seconds=0.05)
 """Retries a read whose copy of the rows was replaced by a concurrent move."""
 
 
 def with_attempts(policy: Retrying, attempts: int) -> Retrying:
-    """Return a policy with another number of attempts."""
+    """Return a copy of a retry policy with a different maximum number of attempts."""
     return policy.copy(stop=stop_after_attempt(attempts))

@@ -1,4 +1,7 @@
-"""Declare the lock, the preconditions and the follow-up actions of each operation that changes rows."""
+"""A table of the operations that change rows, such as moves and deletes, with the lock and safety checks of each.
+
+`begin_operation` in entry.py takes the lock, runs the checks in `Before`, and afterwards runs the actions in `After`.
+"""
 
 from __future__ import annotations
 
@@ -9,29 +12,35 @@ from tiering.stores.advisory_locks import Lock
 
 
 class Before(Flag):
-    """The checks that must pass before an operation begins.
+    """The safety checks that must pass before an operation, such as a delete, may change rows.
 
-    Checks that a concurrent change could invalidate, such as a unit's legal holds, are repeated in each commit.
+    Checks that another process could invalidate, such as for legal holds, are repeated in each commit.
     """
 
     NOTHING = 0
     OWNER = auto()
-    """This database owns the stores, and is not a staging copy."""
+    """Check that the buckets and the MongoDB data belong to this database, and that it is not a staging copy."""
     RECONCILED = auto()
-    """Requires `OWNER`, and that no store was restored or failed over. The datasets' databases must be up."""
+    """Check `OWNER`, and that no restore or failover is waiting for `tiering reconcile`. The datasets' databases must
+    be up.
+    """
     RECONCILED_LAKE = auto()
-    """Like `RECONCILED`, but only the lake must be reachable."""
+    """Check that no restore or failover is waiting for `tiering reconcile`. Only the cold tier's bucket must be
+    reachable.
+    """
     HOLDS = auto()
-    """Requires `RECONCILED` and `RECONCILED_LAKE`, and that the ledger contains every recorded legal hold."""
+    """Check `RECONCILED` and `RECONCILED_LAKE`, and that no legal hold is missing from the metadata database."""
     DEFINITION = auto()
-    """The policy defines the datasets as it did when their rows moved."""
+    """Check that the datasets' table, key and time settings have not changed since their rows were moved."""
     OWN_DEFINITION = auto()
-    """Like `DEFINITION`, but allows moved rows of the same table under another dataset's name.
+    """Check like `DEFINITION`, but allow that rows of the same table were moved under another dataset name.
 
-    Moving those rows back is how that situation is fixed.
+    `tiering untier` needs this, because moving those rows back is how that situation is fixed.
     """
     NO_ERASURE = auto()
-    """If a dataset has a `subject`: no erasure is running or unfinished, and none can begin."""
+    """For datasets with personal data, check that no erasure is running or unfinished, and keep new erasures from
+    starting.
+    """
 
 
 class After(Flag):
@@ -44,7 +53,7 @@ class After(Flag):
     CACHE = auto()
     """Invalidate the clients' cache, because query results have changed."""
     MARKS = auto()
-    """Write a high-water mark, so that a restore of any store to before the change is noticed."""
+    """Write a new marker to every database and bucket, so that a restore to a time before this change is detected."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,9 +78,9 @@ _NEW_ANSWERS = After.CACHE | After.MARKS
 
 
 class Operation(Declaration, Enum):
-    """Every operation that changes rows, with its `Declaration`.
+    """The operations that change rows, each with its lock, its safety checks and its follow-up actions.
 
-    tests/lifecycle/operations/ runs each operation against every condition, and lists its commands.
+    The tests in tests/lifecycle/operations/ run each operation against every check, and list the commands that use it.
     """
 
     # A move has a lease instead of a lock, and steps.py makes cheaper checks and its marks once for a group.

@@ -1,6 +1,7 @@
-"""`begin_operation`, which wraps an operation in the locks, checks and follow-ups from declarations.py.
+"""`begin_operation`, the context manager that every operation which changes rows runs in.
 
-If a lock is lost, the operation's further writes fail.
+It takes the locks, and runs the safety checks and follow-up actions, that declarations.py lists for the operation. If a
+lock is lost, all further writes of the operation fail.
 """
 
 from __future__ import annotations
@@ -36,16 +37,15 @@ def begin_operation(
     dry_run: bool = False,
     wait_seconds: float = 0,
 ) -> Iterator[None]:
-    """Take an operation's locks and run its checks, then run the `with` block and the follow-up actions.
+    """Take an operation's locks and run its safety checks, then run the `with` block, and then the follow-up actions.
 
-    The lock is named after the first dataset. Operations can be nested.
-
-    A dry run checks only the datasets. `wait_seconds` is how much longer a taken lock is waited for.
+    The lock is named after the first dataset. Operations can be nested. A dry run only runs the checks on the datasets.
+    `wait_seconds` is how long to wait for a lock that another process holds.
 
     Raises:
-        LeaseHeld: another process has one of the locks.
-        NotOwner, NotReconciled, PolicyError, HeldError: a check of `Before` failed. Nothing was changed.
-        StoreUnavailable: from any write in the body, once a lock was lost.
+        LeaseHeld: Another process holds one of the locks.
+        NotOwner, NotReconciled, PolicyError, HeldError: A safety check failed. Nothing was changed.
+        StoreUnavailable: A lock was lost. Any later write in the `with` block raises this.
     """
     running = RunningOperation(operation.verb, datasets[0].name if datasets else "the stores")
     needs = frozenset[str]().union(*(marks.stores_of(stores, dataset) for dataset in datasets))
@@ -109,7 +109,8 @@ def _require_datasets(
 
 
 def _follow_up(stores: Stores, operation: Operation, running: RunningOperation, needs: frozenset[str]) -> None:
-    """After an operation, invalidate the cache, refresh external catalogs and advance the marks, as declared.
+    """After an operation, invalidate the cache, refresh external Iceberg catalogs and write a restore marker, as
+    needed.
 
     This needs no locks, so it also runs after an operation that lost a lock.
     """

@@ -1,4 +1,6 @@
-"""The decisions of the lifecycle as pure functions, without I/O, clock or randomness. Start with moves.py."""
+"""Pure functions that decide what to move, expire or undo. They use no I/O, clock or randomness. Start with
+moves.py.
+"""
 
 from lazy_loader import attach_stub
 

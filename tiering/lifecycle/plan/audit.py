@@ -1,7 +1,8 @@
-"""Recompute the audit trail's hash chain and report where it is broken.
+"""Recompute the audit trail's hash chain, and report where it is broken.
 
-Each link's hash covers the previous hash and the row's content, as in tiering/sql/ledger.sql. An anchor is a head of
-the chain that was stored outside the database. Only anchors can reveal a truncated or recomputed chain.
+Each entry's hash covers the previous hash and the audit row's content, as in tiering/sql/ledger.sql. An *anchor* is a
+copy of the newest hash that was saved outside the database. Only anchors can reveal that the chain was truncated or
+recomputed.
 """
 
 from __future__ import annotations
@@ -36,20 +37,22 @@ class ChainLink:
 
 @dataclass(frozen=True, slots=True, order=True)
 class ChainAnchor:
-    """The position and hash of the chain's newest link at some time, saved in the bucket to reveal changes."""
+    """The position and hash of an entry in the audit trail, saved on S3 so that later tampering can be detected."""
 
     position: int
     digest: str
 
     @property
     def key(self) -> str:
-        """The anchor's object key, which contains all of its data."""
+        """The S3 key under which this audit trail hash is saved. The key contains both the position and the hash."""
         return f"{ANCHOR_PREFIX}{self.position:020d}-{self.digest}.json"
 
 
 @dataclass(frozen=True, slots=True)
 class AnchorAcceptance:
-    """An audit row in which a reconciliation accepted that these anchors mismatch because of a restore."""
+    """An audit record in which `tiering reconcile` accepted that some saved audit hashes mismatch because of a
+    restore.
+    """
 
     audit_id: int
     actor: str
@@ -57,9 +60,9 @@ class AnchorAcceptance:
     anchors: tuple[ChainAnchor, ...]
 
     def describe(self, others: Iterable[ChainAnchor]) -> str:
-        """Describe who accepted the restore, and which range of links it may have changed.
+        """Describe who accepted the restore, and which entries of the audit trail the restore may have changed.
 
-        The range begins after the last earlier anchor in `others`, the anchors that are still valid.
+        Those entries begin after the last earlier hash in `others`, the saved hashes that are still valid.
         """
         earlier_positions = [other.position for other in others if other.position < self.anchors[0].position]
         first_position = max(earlier_positions, default=0) + 1
@@ -71,27 +74,27 @@ class AnchorAcceptance:
 
 @dataclass(frozen=True, slots=True)
 class ChainBreak:
-    """A place where the chain is broken."""
+    """A place where the audit trail's hash chain is broken, with a description of the problem."""
 
     subject: str
     text: str
 
 
 def parse_anchor_key(key: str) -> ChainAnchor | None:
-    """Parse an anchor's object key. Return None for any other key."""
+    """Parse the S3 key of a saved audit trail hash. Return None if the key has another form."""
     match = _ANCHOR.fullmatch(key)
     return ChainAnchor(int(match[1]), match[2]) if match else None
 
 
 def next_link_hash(previous_hash: bytes, content: str) -> bytes:
-    """Compute the hash of the link that follows `previous_hash`."""
+    """Compute the hash of the next audit trail entry from the previous entry's hash and the new entry's content."""
     return hashlib.sha256(previous_hash + content.encode()).digest()
 
 
 def find_breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> Iterator[ChainBreak]:
-    """Yield every break in chain order; an intact chain yields nothing.
+    """Yield every place where the audit trail's hash chain is broken or differs from the hashes saved on S3, in order.
 
-    Rows without a link must come last in `links`.
+    Audit rows that have no entry in the chain must come last in `links`.
     """
     anchor_digests: dict[int, set[str]] = {}
     for anchor in anchors:

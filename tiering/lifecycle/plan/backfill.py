@@ -1,6 +1,6 @@
-"""Plan the moves that take backfilled units to the lake immediately, without waiting for a schedule.
+"""Plan the moves that take backfilled rows to the cold tier (S3) immediately, without waiting for a schedule.
 
-A backfill never shortens an age: a unit that the policy still keeps out of the lake is rejected.
+A backfill never overrides the policy: rows that are too recent for the cold tier are rejected.
 """
 
 from __future__ import annotations
@@ -22,10 +22,8 @@ CORRECTION_HINT = (
 
 
 def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetime) -> None:
-    """Reject units that do not belong in the lake at `now`.
-
-    Raises:
-        PermanentError: the dataset is not a table that moves to the lake, or a unit is too young.
+    """Raise PermanentError unless the dataset is a table that moves to S3, and all these time ranges are old enough for
+    that.
     """
     span = dataset.policy.warm_to_cold
     hint = "Write these rows with mode='real_time' or 'analytical'."
@@ -59,13 +57,14 @@ def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetim
 def plan_backfill(
     dataset: Dataset, residences: Sequence[Residence], units: Collection[Unit], now: datetime, *, is_first: bool
 ) -> Plan:
-    """Plan the next move of each unit that is not yet in the lake with all its rows.
+    """Plan the next move for each backfilled time range whose rows are not all on S3 yet.
 
-    With `is_first`, before the rows are written, plan only the units that have an open move or late rows.
+    With `is_first`, which is used before the new rows are written, only plan ranges that have an unfinished move or
+    unmerged rows.
 
     Raises:
-        PermanentError: a unit has expired, is expiring, or overlaps another.
-        VerificationError: a unit is in quarantine.
+        PermanentError: A time range has expired, is expiring, or overlaps another.
+        VerificationError: A time range is quarantined.
     """
     begins = {unit.begin for unit in units}
     candidates = [residence for residence in residences if residence.unit.begin in begins]

@@ -1,4 +1,4 @@
-"""Divide a backlog into passes, so that the tasks, memory and duration of a flow run do not grow with it."""
+"""Limit how many due moves one flow run handles, so that its memory and duration do not grow with the backlog."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from tiering.model import Move, Transition
 PASS_UNITS_MAX = 1000
 
 _UNCOUNTED = (Transition.MERGE, Transition.EXPIRE)
-"""Transitions that use no budget.
+"""The kinds of move that do not count against a run's size limit.
 
-Late rows may never stop arriving, and would use up every pass. An expiry copies nothing, and is reviewed whole.
+Merges are exempt because late rows may never stop arriving, and would use up every run. Expiries copy nothing, and must
+be reviewed together.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class PassBudget:
-    """The bytes and units that one pass over a plan may still move. If `size_bytes` is None, there is no limit."""
+    """How many more bytes and time ranges the current batch of moves may include. If `size_bytes` is None, there is no
+    limit.
+    """
 
     size_bytes: int | None
     unit_count: int = PASS_UNITS_MAX
@@ -30,9 +33,10 @@ class PassBudget:
         return PassBudget(self.size_bytes - move.size_bytes, self.unit_count - 1)
 
     def take(self, moves: Sequence[Move]) -> tuple[Move, ...]:
-        """Return the leading moves that the budget allows.
+        """Return the leading moves that fit into the remaining limit.
 
-        The move that exhausts the budget is included, so even a unit larger than the whole budget is eventually moved.
+        The move that exceeds the limit is included, so that even a time range larger than the whole limit is eventually
+        moved.
         """
         budget = self
         for count, move in enumerate(moves):

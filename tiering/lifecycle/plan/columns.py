@@ -1,4 +1,4 @@
-"""Map PostgreSQL columns to lake types, and classify schema changes."""
+"""Choose the Parquet type of each PostgreSQL column, and track how a table's columns change over time."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ _TIMESTAMP = re.compile(r"timestamp(?:\(\d\))? (with|without) time zone")
 def plan_columns(
     table_columns: Sequence[tuple[str, str, bool]], field_ids: Mapping[str, int] | None = None
 ) -> tuple[Column, ...]:
-    """Choose the lake type of each column, given as (name, `format_type()` text, is NOT NULL) in table order.
+    """Choose the Parquet type of each column, given as (name, `format_type()` text, is NOT NULL) in table order.
 
-    A type without an exact Parquet equivalent is stored as PostgreSQL's text representation. `field_ids` are the
-    ledger's ids by column name; without them, ids count from 1, which is right for a table without history.
+    A type without an exact Parquet equivalent is stored as PostgreSQL's text. `field_ids` gives the Iceberg field IDs
+    by column name. Without it, IDs count from 1, which is right for a table whose columns have never changed.
 
     Raises:
-        SchemaMismatch: there are no columns, or a name is duplicated or reserved by the lake.
+        SchemaMismatch: There are no columns, or a name is duplicated or reserved by Tiering.
     """
     names = [name for name, _, _ in table_columns]
     if not names:
@@ -86,11 +86,11 @@ def _choose_kind(pg_type: str) -> tuple[Kind, int, int]:
 
 @dataclass(frozen=True, slots=True)
 class ColumnLineage:
-    """All columns that a dataset has ever had: the live ones in the hot table's order, then the retired ones.
+    """All columns that a table has ever had: the current ones in table order, and then the dropped ones.
 
     Attributes:
-        columns: each with the type that the warm and cold copies have.
-        problems: descriptions of the changes that stored data cannot follow. Such a column keeps its old type here.
+        columns: The columns, each with the type that it has in the moved rows.
+        problems: Descriptions of type changes that do not fit the moved rows. Such a column keeps its old type here.
     """
 
     columns: tuple[LakeColumn, ...]
@@ -107,24 +107,23 @@ def trace_columns(
     unproven_ids: Collection[int] = (),
     identifying: Collection[str] = (),
 ) -> ColumnLineage:
-    """Match the hot table's columns with the known ones, and assign field ids to new columns.
+    """Match a table's current columns with the recorded ones, and assign Iceberg field IDs to new columns.
 
-    In the table that the ledger knows, a column is identified by its attnum: a new name is a rename, a missing attnum
-    is a drop, and a dropped column never returns. In a recreated table (restored from a dump, for example), attnums are
-    meaningless, so columns are matched by name. All names must then be present, because a missing column could have
-    been either renamed or dropped.
+    Normally a column is identified by its attnum: a new name is a rename, a missing attnum is a drop, and a dropped
+    column never returns. If the table was recreated, for example from a dump, columns are matched by name instead. All
+    names must then be present, because a missing column could have been either renamed or dropped.
 
     Args:
-        dataset: the dataset's name, for errors.
-        table_columns: (attnum, name, type) of each column of the hot table, in order.
-        known_columns: the columns in the ledger.
-        is_same_table: whether the known attnums belong to this table.
-        highest_id: the highest field id ever assigned, if the ledger does not have it.
-        unproven_ids: the field ids whose attnums the same table may have given to other columns since a recovery.
-        identifying: the key, time and subject columns. A new column that replaces one of them keeps its field id.
+        dataset: The dataset's name, for error messages.
+        table_columns: The (attnum, name, type) of each column of the hot table, in order.
+        known_columns: The recorded columns.
+        is_same_table: Whether the recorded attnums belong to this table.
+        highest_id: The highest field ID ever assigned, if it is not among `known_columns`.
+        unproven_ids: The field IDs whose attnums may have been given to other columns since a restore.
+        identifying: The key, time and person ID columns. A new column that replaces one of them keeps its field ID.
 
     Raises:
-        SchemaMismatch: the table was recreated and lacks columns.
+        SchemaMismatch: The table was recreated and lacks some columns.
     """
     live_columns = [c for c in known_columns if c.is_live]
     by_attnum = {c.attnum: c for c in live_columns if is_same_table and c.field_id not in unproven_ids}

@@ -1,4 +1,4 @@
-"""Choose which small lake files to compact."""
+"""Choose which small Parquet files to combine into larger ones."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ INPUTS_MIN = 2
 
 @dataclass(frozen=True, slots=True)
 class CompactionPart:
-    """A cold unit's object, as an input to compaction."""
+    """One of the small Parquet files that compaction can combine, with its time range, size and row count."""
 
     unit: Unit
     location: str
@@ -29,23 +29,23 @@ class CompactionPart:
 
 @dataclass(frozen=True, slots=True)
 class CompactionGroup:
-    """The lake files, oldest first, that compaction combines into one file."""
+    """The Parquet files, oldest first, that compaction combines into one file."""
 
     parts: tuple[CompactionPart, ...]
 
     @property
     def begin(self) -> datetime:
-        """The start of the first part."""
+        """The start of the period that the combined file covers."""
         return self.parts[0].unit.begin
 
     @property
     def end(self) -> datetime:
-        """The end of the last part."""
+        """The end of the period that the combined file covers."""
         return self.parts[-1].unit.end
 
     @property
     def size_bytes(self) -> int:
-        """The total size of the parts. The compacted file is somewhat smaller."""
+        """The total size of the files to combine. The combined file is somewhat smaller."""
         return sum(part.size_bytes for part in self.parts)
 
     def __str__(self) -> str:
@@ -61,15 +61,15 @@ def plan_groups(
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
 ) -> tuple[CompactionGroup, ...]:
-    """Group consecutive small files within each partition of the lake table, up to the target size.
+    """Group consecutive small Parquet files for compaction, within each Iceberg partition and up to the target size.
 
     Args:
-        parts: the dataset's cold units that are visible to Iceberg readers.
-        partition: the table's partitioning: "day", "month", "year", or "" for none.
-        compacted_parts: the parts of each existing compacted file. A group that equals one of these is skipped.
-        stale_locations: the parts that external readers would misread. They are rewritten whatever their size.
-        target_bytes: the maximum size of a group.
-        small_bytes: files of this size or larger are left alone.
+        parts: The dataset's files whose rows are visible to Iceberg readers.
+        partition: The Iceberg table's partitioning: "day", "month", "year", or "" for none.
+        compacted_parts: The input files of each earlier compaction. A group with exactly the same files is skipped.
+        stale_locations: Files that external readers would misread. They are rewritten whatever their size.
+        target_bytes: The maximum size of a group.
+        small_bytes: Files of this size or larger are left alone.
     """
     groups: list[list[CompactionPart]] = []
     open_group: list[CompactionPart] = []
@@ -101,7 +101,9 @@ def plan_groups(
 
 
 def _partition_key(unit: Unit, partition: str) -> tuple[int, ...]:
-    """Return the partition of a unit. In an unpartitioned table, a file still covers at most one year."""
+    """Return the Iceberg partition of a time range. Without partitioning, return its year, so no file spans several
+    years.
+    """
     begin = unit.begin
     parts = {"day": (begin.year, begin.month, begin.day), "month": (begin.year, begin.month)}
     return parts.get(partition, (begin.year,))

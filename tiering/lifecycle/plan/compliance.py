@@ -19,7 +19,7 @@ from tiering.model import Dataset
 from tiering.model.subjects import COLLATED_PREFIX, PARENT_KEY_PREFIX, IdType, TypedId, simpler_spellings
 
 COMPLIANCE_PREFIX = "compliance/"
-"""The prefix of the records in every location. Nothing deletes them."""
+"""The key prefix under which records of legal holds and erasures are stored. These records are never deleted."""
 
 Subject = tuple[str, datetime | None]
 """The target of a hold: a dataset name, and the start of a time range or None for the whole dataset."""
@@ -27,12 +27,12 @@ Subject = tuple[str, datetime | None]
 
 @dataclass(frozen=True, slots=True)
 class HoldChange:
-    """The placing or lifting of a hold.
+    """A record, kept outside the database, that a legal hold was placed or lifted.
 
     Attributes:
-        placed_at: identifies the placement, here and in the ledger; None if the record only lifts.
-        ends: the placements that this record lifts or replaces. This orders the records, not their times.
-        range_end: the end of the held range. Records of earlier releases have none.
+        placed_at: When the hold was placed, which also identifies it. None if this record only lifts a hold.
+        ends: The `placed_at` times of the holds that this record lifts or replaces. This field orders the records.
+        range_end: The end of the held time range. Records from older releases have none.
     """
 
     KIND: ClassVar[str] = "holds"
@@ -47,14 +47,16 @@ class HoldChange:
 
 @dataclass(frozen=True, slots=True)
 class ErasureRequest:
-    """The compliance record of one erasure run. `subject_hash` and `opened_at` identify its row in the ledger.
+    """A record, kept outside the database, that a person's data was erased.
+
+    `subject_hash` and `opened_at` identify the erasure's row in Tiering's metadata tables.
 
     Attributes:
-        salt: the key of `subject_hash`, in hex.
-        until: the erasure covers the person's rows that are dated up to this time.
-        later: the times of the erased rows that were dated after `until`.
-        backup_days: the longest retention of a backup; 0 if it is not known.
-        aliases: the keyed hashes of the person's other IDs; see `hash_aliases`.
+        salt: The key with which the person's ID was hashed to `subject_hash`, in hex.
+        until: The erasure covers the person's rows that are dated up to this time.
+        later: The times of any erased rows that were dated after `until`.
+        backup_days: The longest retention of a backup, or 0 if it is not known.
+        aliases: Keyed hashes of other forms of the person's ID, such as `7` for `007`.
     """
 
     KIND: ClassVar[str] = "erasures"
@@ -82,11 +84,11 @@ class ErasureCertificate:
 
 @dataclass(frozen=True, slots=True)
 class ErasedObjects:
-    """Lake objects that an erasure deletes, and that must not be copied again.
+    """A record of the S3 objects that an erasure deletes, so that they are never restored or copied again.
 
     Attributes:
-        successors: key → the key of its unit's object after the erasure. Empty if the erasure removed the whole unit,
-            and None if the object is not followed by a single other one, as is the case for manifests.
+        successors: Maps each deleted key to the key of the file that replaces it. The value is "" if no rows remain,
+            and None if there is no single replacement, as for Iceberg manifests.
     """
 
     KIND: ClassVar[str] = "objects"
@@ -113,7 +115,10 @@ def held_until(placements: Iterable[HoldChange]) -> datetime | None:
 
 
 def successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:
-    """Map each erased object to its successor after the last erasure, in the notation of `ErasedObjects`."""
+    """Map each S3 key that an erasure deleted to its final replacement, following the chain through later erasures.
+
+    The value is "" if no rows remain, and None if there is no single replacement.
+    """
     successors: dict[str, str | None] = {}
     for record in records:
         # Records come in any order, so None must not overwrite a known successor.
@@ -137,7 +142,7 @@ def subject_path(dataset: Dataset) -> str:
 
 
 def keyed_hash(salt: bytes, name: str) -> str:
-    """Return the hash that identifies a person in all records."""
+    """Return the HMAC of a person's ID, which erasure records store instead of the ID itself."""
     return hmac.digest(salt, name.encode("utf-8", "surrogatepass"), "sha256").hex()
 
 
@@ -160,7 +165,9 @@ def _may_be_name(typed_id: TypedId) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ErasedSubject:
-    """The times of one person's rows that are erased, over all their erasures. `first` is the earliest request."""
+    """Which rows of one person are erased, by time, combining all erasures of that person. `first` is the earliest
+    request.
+    """
 
     first: ErasureRequest
     until: datetime
@@ -208,11 +215,12 @@ class ErasureRegistry:
         return ErasedSubject.of(requests) if requests else None
 
     def _recognize(self, stored: TypedId) -> list[tuple[ErasedSubject, TypedId]]:
-        """List the erased people whom a stored value may identify, each with the ID whose hash matched.
+        """List the erased people whom a value in a person ID column may identify, each with the form of the ID that
+        matched.
 
-        The matched ID certainly belongs to that person. If its type is `TEXT`, it is the ID given for the erasure.
-        Under a collation, it can be a simpler spelling of the stored value, and only the server can tell whether the
-        two are equal.
+        The matched ID certainly belongs to that person. If its type is `TEXT`, it is the ID that was given for the
+        erasure. Under a special collation, it can be a simpler spelling of the value, and only the database can tell
+        whether the two are equal.
         """
         matches = []
         for text in simpler_spellings(stored.text) if stored.space.startswith(COLLATED_PREFIX) else [stored.text]:
@@ -225,13 +233,13 @@ class ErasureRegistry:
         return matches
 
     def covers(self, name: str, at: datetime | None) -> bool:
-        """Return whether a row with this subject and time is erased."""
+        """Return whether a row with this person ID and timestamp falls under an erasure."""
         subject = self.find(name)
         return subject is not None and subject.covers(at)
 
     @property
     def digest(self) -> str:
-        """A hash of what the erasures cover. Applying one of them again does not change it."""
+        """A hash of which people and times the erasures cover. Repeating an erasure does not change it."""
         covered_times = set()
         for request in self.requests:
             for at in (request.until, *request.later):

@@ -1,4 +1,6 @@
-"""Compare a dataset's recorded definition with the policy's, and build the errors that refuse an edit."""
+"""Compare a dataset's saved table, key and time settings with the policy file, and build the errors for harmful
+edits.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ class PolicyEdit:
 
 
 def follow_renames(recorded: Definition, present: Definition, names: Mapping[str, str]) -> Definition:
-    """Update a recorded definition for renamed tables and columns. `names` maps identities to current names."""
+    """Update a dataset's saved settings for renamed tables and columns. `names` maps column identifiers to current
+    names.
+    """
 
     def rename_column(column: PinnedColumn) -> PinnedColumn:
         return replace(column, name=names.get(column.identity, column.name))
@@ -46,7 +50,7 @@ def follow_renames(recorded: Definition, present: Definition, names: Mapping[str
 
 
 def find_edits(recorded: Definition, present: Definition) -> list[PolicyEdit]:
-    """List the differences that would change the meaning of moved rows. Names are compared, not identities."""
+    """List the policy settings, such as the key or time column, whose change would alter how moved rows are read."""
     if recorded.hot != present.hot:
         return [PolicyEdit("hot", recorded.hot, present.hot)]
     return [edit for edit in _pair_settings(recorded, present) if edit.recorded != edit.present]
@@ -84,7 +88,7 @@ def _format_fields(fields: Sequence[tuple[str, str, str]]) -> str:
 
 
 def find_namesakes(name: str, present: Definition, recorded: Mapping[str, Definition], policies: Policies) -> list[str]:
-    """List the other datasets that the ledger records for a dataset's table or collection."""
+    """List the other dataset names under which the same table or collection has been recorded."""
     namesakes = []
     for other_name, definition in recorded.items():
         if other_name == name or definition.hot != present.hot or not present.source:
@@ -119,7 +123,7 @@ def refuse_edits(name: str, root: str, edits: Sequence[PolicyEdit], units: int) 
 
 
 def refuse_held_edits(name: str, hold_name: str, edits: Sequence[PolicyEdit]) -> errors.PolicyError:
-    """Return the error for edits that would take rows out of a held range."""
+    """Build the error for a policy edit that would change which rows a legal hold covers."""
     recorded = " and ".join(_format_setting(edit.key, edit.recorded) for edit in edits if edit.key in TIME_KEYS)
     cause = (
         f"the legal hold {hold_name} was placed with {recorded} in the policy file, and would cover other rows after "
@@ -166,7 +170,9 @@ def refuse_state(name: str, state: str, units: int) -> errors.PolicyError:
 
 
 def format_changed_error(dataset: Dataset, name: str, zone: str, begin: datetime, count: int) -> errors.PolicyError:
-    """Build the error for a time format that changed after `count` units, starting at `begin`, were moved."""
+    """Build the error for a `time_format` that was changed after `count` time ranges, starting at `begin`, had been
+    moved.
+    """
     needed_field = TimeField(dataset.time_column, TimeFormat(name), zone)
     first_unit = Unit(dataset.name, *unit_bounds(begin, dataset.unit)).name
     unit_count = plural(count, "time range")

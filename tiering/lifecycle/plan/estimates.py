@@ -1,7 +1,7 @@
-"""Estimate a plan's cost: rows, bytes, duration, lock time, and money per tier at the policy file's prices.
+"""Estimate the rows, bytes, duration, lock time and storage cost of planned moves, at the policy file's prices.
 
-Durations come from past moves of the same dataset and transition, else of the same transition, else from a default.
-Every estimate states its basis.
+Durations are based on earlier moves of the same kind in the same dataset, or else in other datasets, or else on a
+default. Every estimate says which of these it used.
 """
 
 from __future__ import annotations
@@ -18,33 +18,35 @@ from tiering.model.text import plural
 GIB = 1024**3
 
 DEFAULT_BYTES_PER_SECOND = 10_000_000.0
-"""The assumed throughput of a transition that reads rows, when there is no history."""
+"""The assumed throughput of a move that copies rows, if there are no earlier moves to measure."""
 
 DEFAULT_SECONDS = 0.1
 """The assumed duration of a metadata-only move, and the minimum for any move, when there is no history."""
 
 DEFAULT_LOCK_SECONDS = 0.01
 DEFAULT_SIZE_RATIOS = {Transition.COMPRESS: 0.25, Transition.WARM_TO_COLD: 0.3, Transition.EXPIRE: 0.0}
-"""The assumed ratio of the size after to the size before, when there is no history. It is 1 for other transitions."""
+"""The assumed size after each kind of move, as a fraction of the size before, if there are no earlier moves to
+measure.
+"""
 
 PUBLISHED_OBJECTS = 4
-"""The requests of a lake commit besides the data file: table metadata, manifest list, manifest and its check."""
+"""The number of S3 requests that an Iceberg commit makes for its metadata, in addition to the data file."""
 
 COPYING_TRANSITIONS = (Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD)
-"""The transitions that read every row. HOT_TO_WARM also does if hot and warm are separate databases."""
+"""The kinds of move that read every row. HOT_TO_WARM does too if the hot and warm tiers are separate databases."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoveStatistics:
-    """Statistics of one transition's past moves. Rates are medians over the larger half of them.
+    """Statistics about earlier moves of one kind, for estimating future moves. Rates are medians of the larger half.
 
     Attributes:
-        basis: a description of the moves that were used.
-        bytes_per_second: None if the duration does not depend on the size, or is unknown.
-        seconds_min: the duration of the fastest move.
-        lock_seconds: the duration of seal and commit, which hold locks.
-        shrink: the ratio of the size after to the size before.
-        is_default: there is no history, so these are the defaults above.
+        basis: A description of the moves that were used.
+        bytes_per_second: The throughput. None if it is unknown, or if the duration does not depend on the size.
+        seconds_min: The duration of the fastest move.
+        lock_seconds: The duration of the first and last steps, which hold table locks.
+        shrink: The size after the move, as a fraction of the size before.
+        is_default: Whether these are default values, because there are no earlier moves.
     """
 
     basis: str
@@ -68,14 +70,14 @@ class MoveSample:
 
 @dataclass(frozen=True, slots=True)
 class MoveEstimate:
-    """The estimated cost and savings of one move.
+    """The estimated cost and savings of moving one time range.
 
     Attributes:
-        seconds: the duration on one worker, from seal to commit.
-        lock_seconds: how long writers of the table may be blocked.
-        place_before, place_after: the tier or storage class, as named in the prices. Empty after an expiry.
-        month_before, month_after: the unit's monthly storage cost.
-        once: the one-time cost of requests.
+        seconds: The duration of all steps on one worker.
+        lock_seconds: How long writes to the table may be blocked.
+        place_before, place_after: The tier or S3 storage class. `place_after` is empty if the rows expire.
+        month_before, month_after: The monthly storage cost of the rows.
+        once: The one-time cost of S3 requests.
     """
 
     move: Move
@@ -93,7 +95,9 @@ class MoveEstimate:
 
 @dataclass(frozen=True, slots=True)
 class PlaceTotal:
-    """The units, bytes and monthly cost in one tier or storage class, before and after a plan."""
+    """The number of time ranges, bytes and monthly cost in one tier or S3 storage class, before and after the planned
+    moves.
+    """
 
     place: str
     units_before: int
@@ -106,7 +110,7 @@ class PlaceTotal:
 
 @dataclass(frozen=True, slots=True)
 class PlanTotals:
-    """The totals of a plan. `seconds` assumes one worker."""
+    """The total rows, bytes, duration and cost of all planned moves. `seconds` assumes a single worker."""
 
     moves: int
     row_count: int
@@ -122,7 +126,9 @@ class PlanTotals:
 
 
 def compute_statistics(samples: Iterable[MoveSample]) -> dict[tuple[str, Transition], MoveStatistics]:
-    """Compute statistics per dataset and transition, and per transition across datasets (under the name "")."""
+    """Summarize earlier moves by dataset and kind of move. The dataset name "" holds the statistics across all
+    datasets.
+    """
     groups: dict[tuple[str, Transition], list[MoveSample]] = {}
     for sample in samples:
         for dataset in (sample.dataset, ""):
@@ -153,12 +159,12 @@ def _total_seconds(sample: MoveSample) -> float:
 
 @dataclass(frozen=True, slots=True)
 class MoveEstimator:
-    """Estimates the moves of one run.
+    """Estimates the duration, size and cost of planned moves.
 
     Attributes:
-        past: the result of `compute_statistics`.
-        is_one_database: if true, HOT_TO_WARM of a table copies no rows.
-        lake_bytes: the size in the lake of the units for which a sample or earlier files predict it.
+        past: Statistics about earlier moves, from `compute_statistics`.
+        is_one_database: Whether the hot and warm tiers share a database, so that moving between them copies no rows.
+        lake_bytes: The predicted Parquet file size of each time range for which a prediction exists.
     """
 
     prices: Prices
@@ -200,7 +206,9 @@ class MoveEstimator:
         return dict(self.prices.gib_month).get(place, 0.0) * size_bytes / GIB if place else 0.0
 
     def total(self, units: Iterable[tuple[Dataset, Residence]], estimates: Sequence[MoveEstimate]) -> PlanTotals:
-        """Sum a plan's moves, and all units (including those that stay) by tier or class before and after it."""
+        """Add up the estimates of the planned moves, and the data in each tier or storage class before and after those
+        moves.
+        """
         by_unit = {(e.move.unit.dataset, e.move.unit.begin): e for e in estimates}
         # Each value has the units before and after the plan, and then the bytes before and after it.
         sums: dict[str, list[int]] = {}
@@ -281,7 +289,7 @@ class MoveEstimator:
 
 
 def billed_place(dataset: Dataset, residence: Residence) -> str:
-    """Return the tier or storage class that a unit is billed in, or an empty string if it has expired."""
+    """Return the tier or S3 storage class whose price applies to a time range, or "" if it has expired."""
     if residence.tier is Tier.EXPIRED:
         return ""
     if residence.tier is Tier.COLD or not dataset.has_rows:

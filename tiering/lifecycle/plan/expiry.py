@@ -15,18 +15,18 @@ from tiering.model.recorded_retention import RecordedRetention
 from tiering.policy.spans import is_never_longer, subtract_span
 
 SHARE_MAX = 0.1
-"""The share of a dataset's units or rows above which an expiry is unusual.
+"""The fraction of a dataset's rows or time ranges above which an expiry is flagged as a possible mistake.
 
-It applies only if more units expire than the elapsed time explains.
+The limit only applies if more time ranges expire than the elapsed time explains.
 """
 
 USUAL_PAUSE = timedelta(days=1)
-"""The minimum assumed interval between two runs, which is that of the shipped schedule."""
+"""The shortest assumed interval between two expiry runs, which matches the default schedule."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExpiryRun:
-    """The number of units and rows that one run expired, or is about to expire."""
+    """The number of time ranges and rows that one run expired, or is about to expire."""
 
     at: datetime
     units: int
@@ -36,9 +36,9 @@ class ExpiryRun:
 def update_retention(
     record: RecordedRetention | None, current: Span | None, accepted_before: datetime
 ) -> RecordedRetention:
-    """Update the record with the policy's retention.
+    """Update a dataset's remembered retention period with the one in the policy.
 
-    A longer retention becomes the usual one at once, and a shorter one only if it has been in use since
+    A longer period is accepted at once. A shorter period is only accepted if it has been in use since
     `accepted_before`.
     """
     if record and record.shortened_at and record.shortened_at <= accepted_before:
@@ -49,10 +49,11 @@ def update_retention(
 
 
 def arrived_overdue(policy: Policy, unit: Unit, left_hot_at: datetime) -> bool:
-    """Return whether rows that left the hot tier at this time count as having arrived past their retention.
+    """Return whether rows that left the hot tier at `left_hot_at` were already past their retention when they were
+    inserted.
 
-    Arrivals are not recorded, but old rows leave with the next run. A unit that leaves on time does not count, even if
-    its retention is no longer than its time in the hot tier.
+    Insert times are not recorded, but old rows leave the hot tier with the next run. Rows that leave on schedule do not
+    count, even if their retention is no longer than their time in the hot tier.
     """
     if policy.retention is None or policy.hot_age is None:
         return False
@@ -61,14 +62,13 @@ def arrived_overdue(policy: Policy, unit: Unit, left_hot_at: datetime) -> bool:
 
 
 def find_excess_expiries(expiries: Sequence[ExpiryRun], unit: Span, window: timedelta) -> Iterator[ExpiryRun]:
-    """Yield totals for each recent period in which more units expired than the elapsed time explains.
-
-    The longest period comes first.
+    """Yield the totals of each recent period in which more time ranges expired than the elapsed time explains, longest
+    first.
 
     Args:
-        expiries: oldest first, ending with the planned one.
-        unit: the length of the dataset's units.
-        window: how far back a sum may start.
+        expiries: The expiry runs, oldest first, ending with the planned one.
+        unit: The length of the dataset's time ranges.
+        window: How far back a period may start.
     """
     # The shortest month gives the most units that can have come due, so a regular expiry is never an excess.
     length = timedelta(days=28 * unit.months + unit.days, hours=unit.hours)
@@ -84,6 +84,6 @@ def find_excess_expiries(expiries: Sequence[ExpiryRun], unit: Span, window: time
 
 
 def expired_share(expired_part: ExpiryRun, remainder: ExpiryRun) -> float:
-    """Return the fraction of a dataset that expires, by rows or by units, whichever is larger."""
+    """Return the fraction of a dataset that expires, by rows or by time ranges, whichever is larger."""
     rows = expired_part.row_count / max(expired_part.row_count + remainder.row_count, 1)
     return max(rows, expired_part.units / (expired_part.units + remainder.units))

@@ -1,6 +1,6 @@
-"""Explain a unit: list each policy rule that applies to it, with the unit's age, the threshold and the due date.
+"""List the policy rules that apply to a time range, each with its threshold and due date, for `tiering explain`.
 
-This only describes the rules that moves.py applies; it decides nothing.
+This module only describes the rules that moves.py applies. It decides nothing.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from tiering.policy.spans import due_time, subtract_span
 
 @dataclass(frozen=True, slots=True)
 class EvaluatedRule:
-    """One stage of the policy, evaluated for one unit.
+    """One age rule of the policy, such as "move to S3 after 90 days", evaluated for one time range.
 
     Attributes:
-        target: the storage class of an ARCHIVE, otherwise empty.
-        value: the unit's age, from its end to the reference clock.
-        threshold: the age in force, after pins.
-        policy: the age in the policy file. It differs from the threshold if a pin shifts it.
-        verdict: "done", "due", "waits", "held" or "later" (due, but another transition comes first).
+        target: The S3 storage class, if the rule changes the class. Otherwise empty.
+        value: The time range's current age.
+        threshold: The age at which the rule applies, after any adjustment for how often the data is read.
+        policy: The unadjusted age in the policy file.
+        verdict: "done", "due", "waits", "held" or "later" (due, but another move comes first).
     """
 
     transition: Transition
@@ -38,10 +38,10 @@ class EvaluatedRule:
 def evaluate_rules(
     dataset: Dataset, residence: Residence, pins: ActivePins, reference: datetime | None, next_step: Transition | None
 ) -> tuple[EvaluatedRule, ...]:
-    """List a unit's rules in lifecycle order.
+    """Evaluate each age rule of the policy for one time range, in the order in which the rules take effect.
 
-    `reference` is the clock that ages are measured against, or None if the dataset has no rows. `next_step` is the
-    transition that is planned for the unit.
+    `reference` is the time up to which ages are measured, or None if the dataset has no rows. `next_step` is the move
+    that is planned for the range.
     """
     base_policy = dataset.policy
     policy = shift_policy(dataset.policy, pins, residence.unit)
@@ -70,7 +70,7 @@ def evaluate_rules(
 
 
 def governing_pins(residence: Residence, pins: ActivePins) -> tuple[Pin, ...]:
-    """List the pins that govern a unit. Its own pins take precedence over the dataset's."""
+    """List the decisions that move this time range earlier or later than the policy. Its own override the dataset's."""
     candidates = (pins.find(residence.unit, step) for step in SHIFTABLE_TRANSITIONS)
     return tuple(pin for pin in candidates if pin)
 

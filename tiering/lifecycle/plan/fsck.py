@@ -8,13 +8,15 @@ from enum import StrEnum
 from itertools import accumulate
 
 READERS_MAX = 16
-"""The most lake files checked at once. Each reader uses three threads, and briefly a pooled connection."""
+"""The maximum number of Parquet files that are verified at once. Each takes three threads, and briefly a connection."""
 READER_MEMORY_BYTES = 512 << 20
-"""The machine memory required for each parallel reader. A reader actually uses only a fraction of it."""
+"""How much memory the machine must have for each Parquet file that is verified in parallel. Much less is actually
+used.
+"""
 
 
 class FindingCode(StrEnum):
-    """Kinds of findings."""
+    """The kinds of problem that the consistency check `tiering fsck` reports."""
 
     MISSING_TABLE = "missing_table"
     UNKNOWN_PARTITION = "unknown_partition"
@@ -59,7 +61,7 @@ NOTE_CODES = frozenset(
         FindingCode.UNCHECKED_INDEX,
     }
 )
-"""Findings that are not inconsistencies: leftovers of a crash or a reconciled restore, and limits of the check."""
+"""The findings of `tiering fsck` that are only informational, such as harmless leftovers of a crash or a restore."""
 
 _SCRUB_REMEDY = (
     "Run `tiering scrub --object LOCATION`, which restores the object from a bucket version, a mirror or the "
@@ -150,7 +152,7 @@ FSCK_REMEDIES: dict[FindingCode, str] = {
 
 @dataclass(frozen=True, slots=True, order=True)
 class FsckFinding:
-    """One difference between two stores."""
+    """A problem or informational note that the consistency check `tiering fsck` reports."""
 
     code: FindingCode
     subject: str
@@ -163,18 +165,22 @@ class FsckFinding:
 
     @property
     def remedy(self) -> str:
-        """What the operator should do."""
+        """Advice on how the operator can fix this problem."""
         return FSCK_REMEDIES[self.code]
 
 
 def confirmed_findings(first_pass: Iterable[FsckFinding], second_pass: Iterable[FsckFinding]) -> list[FsckFinding]:
-    """Keep the findings that both passes report. One caused by a move in progress is gone in the second pass."""
+    """Return the problems that both passes of the check reported. One caused by a move in progress vanishes in the
+    second.
+    """
     repeated_keys = {(finding.code, finding.subject) for finding in second_pass}
     return sorted(finding for finding in first_pass if (finding.code, finding.subject) in repeated_keys)
 
 
 def count_readers(file_sizes: list[int], core_count: int, memory_bytes: int, scratch_bytes: int) -> int:
-    """Return how many lake files to check at once: one per core, if the largest fit into half of the scratch space."""
+    """Return how many Parquet files to verify at once: one per core, as far as memory and half of the scratch space
+    allow.
+    """
     totals = accumulate(sorted(file_sizes, reverse=True))
     fitting_count = sum(total <= scratch_bytes // 2 for total in totals)
     return max(1, min(core_count, memory_bytes // READER_MEMORY_BYTES, fitting_count, READERS_MAX))

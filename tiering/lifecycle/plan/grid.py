@@ -1,6 +1,7 @@
-"""Find the unit that an instant belongs to, also where existing units do not follow the policy's UTC grid.
+"""Find the time range (unit) that a timestamp belongs to, even if existing ranges have irregular boundaries.
 
-A user's partitions may begin at local midnight, and the length of a dataset's units may have changed.
+For example, an application's partitions may begin at local midnight, or the range length in the policy may have
+changed.
 """
 
 from __future__ import annotations
@@ -19,21 +20,26 @@ Bounds = tuple[datetime, datetime]
 
 @dataclass(frozen=True, slots=True)
 class UnitGrid:
-    """How a dataset's time is divided into units.
+    """How a dataset's timeline is divided into the time ranges that are moved together.
 
-    Existing units and partitions (`known`, sorted) keep their bounds. All other time is divided into units of `length`.
+    Existing ranges and partitions (`known`, sorted) keep their boundaries. All other time is divided into ranges of
+    `length`.
     """
 
     length: Span
     known: tuple[Bounds, ...] = ()
     taken: tuple[Bounds, ...] = ()
-    """The time that units or partitions cover, as `merge_ranges` returns it."""
+    """The periods that moved time ranges or partitions already cover, sorted and with overlaps merged."""
     fills_gaps: bool = False
-    """Whether a new unit may be cut short where a known unit begins. Allowed only if it needs no hot partition."""
+    """Whether a new time range may end early where an existing one begins. This is only allowed if it needs no
+    partition.
+    """
 
     @classmethod
     def of(cls, length: Span, moved_ranges: Iterable[Bounds], partitions: Iterable[Bounds] = ()) -> UnitGrid:
-        """Combine the ledger's units with the partitions of the hot database. The ledger takes precedence."""
+        """Build the division of a dataset's timeline from its moved time ranges and its partitions. Moved ranges win
+        any overlap.
+        """
         units = list(moved_ranges)
         partition_ranges = list(partitions)
         covered_ranges = merge_ranges(units)
@@ -41,7 +47,9 @@ class UnitGrid:
         return cls(length, tuple(sorted(known_ranges)), tuple(merge_ranges(covered_ranges + partition_ranges)))
 
     def unit_at(self, instant: datetime) -> Bounds:
-        """Return the bounds of the unit that contains an instant. A new unit does not begin inside a known one."""
+        """Return the start and end of the time range that contains `instant`. A new range never starts inside an
+        existing one.
+        """
         begin, end = unit_bounds(instant, self.length)
         position = bisect_right(self.known, instant, key=itemgetter(0))
         if self.fills_gaps and position < len(self.known):
@@ -53,9 +61,10 @@ class UnitGrid:
 
     @property
     def odd_edges(self) -> list[datetime]:
-        """The known unit bounds that fall inside an hour, or inside a day if units are a day or longer.
+        """The boundaries of existing time ranges that are not on a full hour, or not at midnight for ranges of a day or
+        more.
 
-        They matter because rows are counted per hour or per day.
+        They need special handling, because rows are counted per hour or per day.
         """
         edges = {edge for bounds in self.known for edge in bounds}
         return sorted(e for e in edges if e.minute or e.second or e.microsecond or (e.hour and not self.length.hours))

@@ -1,4 +1,6 @@
-"""Decide which data is under legal hold: every unit that overlaps a held range, even if unit lengths change."""
+"""Decide which data is under legal hold. A time range is held if it overlaps a held period, even if range lengths
+change.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +16,11 @@ from tiering.policy.spans import add_span
 
 @dataclass(frozen=True, slots=True)
 class DatasetHolds:
-    """The holds that protect a dataset. Each `reason_…` method returns None for what is not held.
+    """The legal holds on a dataset. Each `reason_…` method returns the reason for a hold, or None if the data is not
+    held.
 
     Attributes:
-        unit_ends: for the start of each unit that has ever moved, the latest end that it has had.
+        unit_ends: The latest end that each moved time range has ever had, keyed by its start.
     """
 
     holds: tuple[Hold, ...]
@@ -26,7 +29,7 @@ class DatasetHolds:
 
     @classmethod
     def of(cls, dataset: Dataset, holds: Iterable[Hold], unit_ends: Mapping[datetime, datetime]) -> DatasetHolds:
-        """Build the holds of a dataset, resolving the time range that each stored hold covers in it."""
+        """Collect a dataset's legal holds, and work out the period that each of them covers in this dataset."""
         empty = cls((), dataset.unit, unit_ends)
         ranged_holds = []
         for hold in holds:
@@ -39,7 +42,7 @@ class DatasetHolds:
         return replace(empty, holds=tuple(ranged_holds))
 
     def reason_for(self, unit: Unit) -> str | None:
-        """Return why a unit is held."""
+        """Return the reason for the legal hold on a time range, or None if it is not held."""
         return self.reason_between(unit.begin, unit.end)
 
     def reason_between(self, begin: datetime, end: datetime) -> str | None:
@@ -50,7 +53,10 @@ class DatasetHolds:
         return self.reason_for_dataset()
 
     def reason_for_copy(self, begin: datetime | None) -> str | None:
-        """Return why a copy is under legal hold, given only its unit's start, as in the trash or an object key."""
+        """Return the reason for the legal hold on the time range that starts at `begin`, or None if it is not held.
+
+        Use this for old copies and S3 keys, for which only the start is known.
+        """
         if begin is None:
             return self.reason_for_dataset()
         if begin not in self.unit_ends:  # a key has no minutes, but local midnight may have some, as in India
@@ -58,7 +64,9 @@ class DatasetHolds:
         return self.reason_between(begin, self._end_of(begin))
 
     def reason_for_dataset(self) -> str | None:
-        """Return why the whole dataset is held. Only such a hold covers rows without a time."""
+        """Return the reason for a legal hold on the whole dataset, or None. Only such a hold covers rows without a
+        timestamp.
+        """
         return next((hold.reason for hold in self.holds if hold.begin is None), None)
 
     def _end_of(self, begin: datetime) -> datetime:
@@ -68,7 +76,7 @@ class DatasetHolds:
 def is_former_name(name: str, dataset: Dataset, definitions: Mapping[str, Definition]) -> bool:
     """Return whether `name`, which is no longer in the policy, may be an earlier name of this dataset.
 
-    The ledger records no source for files, so a former dataset of files counts for every present one.
+    No source is recorded for datasets of files, so any former dataset of files matches every current one.
     """
     former = definitions.get(name)
     if former is None or former.hot != dataset.hot:

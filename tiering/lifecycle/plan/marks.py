@@ -1,4 +1,6 @@
-"""Compare high-water marks, counters written to every store, to detect that one store was restored."""
+"""Detect that a database or bucket was restored, by comparing the numbered markers that Tiering writes to each of
+them.
+"""
 
 from __future__ import annotations
 
@@ -32,21 +34,22 @@ DIVERGENCE_REMEDY = (
 NEW_LEDGER = Divergence(
     LEDGER, DivergenceKind.DECLARED, "the ledger is new, and knows none of the lake's rows", None, "new"
 )
-"""The divergence recorded when a new ledger is installed over a lake that already contains data.
+"""The mismatch that is recorded when new, empty metadata tables are used with a bucket that already contains data.
 
-Unlike a restored database, a new database does not contain the rows of the lake's unknown units in its other tiers.
+Unlike a restored database, a new database has no other copy of the rows in that bucket.
 """
 
 
 def compare_marks(
     store: str, held_marks: Sequence[Mark], known_tokens: Collection[str], state: MarkState
 ) -> Divergence | None:
-    """Return how a store diverges from the ledger according to its high-water marks, or None if they agree.
+    """Return whether a database or bucket is ahead of or behind Tiering's metadata, judging by its markers. None if in
+    sync.
 
-    `known_tokens` are the tokens of `held_marks` that also exist in the ledger.
+    `known_tokens` are the tokens of `held_marks` that the metadata database also has.
 
-    A mark is committed in the ledger, then written to a store, then confirmed. So that a concurrent writer causes no
-    false alarm, the caller reads in the opposite order: `state`, then `held_marks`, then `known_tokens`.
+    A marker is first committed in the metadata database, then written elsewhere, and then confirmed. To avoid false
+    alarms from concurrent writes, the caller must read in the opposite order: `state`, `held_marks`, `known_tokens`.
     """
     newest = max(held_marks, default=None)
     confirmed = state.confirmed.get(store, 0)
@@ -67,14 +70,14 @@ def compare_marks(
 
 
 def ledger_may_be_restored(divergences: Iterable[Divergence]) -> bool:
-    """Return whether the ledger itself may have been restored."""
+    """Return whether the mismatches suggest that Tiering's metadata database itself was restored."""
     return any(divergence.kind is not DivergenceKind.BEHIND for divergence in divergences)
 
 
 def divergences_affecting(divergences: Iterable[Divergence], stores: Collection[str]) -> list[Divergence]:
-    """Select the divergences that affect a read of these stores.
+    """Select the signs of a restore that matter for a query on the given databases.
 
-    These are the stores' own divergences, and those without a mark, such as declarations, which may affect any store.
+    These are the databases' own mismatches, and those that could concern any database, such as a declared restore.
     """
     return [
         divergence
@@ -86,14 +89,14 @@ def divergences_affecting(divergences: Iterable[Divergence], stores: Collection[
 def require_unaffected(
     dataset: str, begin: datetime, divergences: Sequence[Divergence], held_marks: Sequence[Mark], own_horizons: Horizons
 ) -> None:
-    """Raise NotReconciled if, according to the ledger or a diverged store, rows from `begin` on have been moved.
+    """After an unreconciled restore, raise NotReconciled if any rows from `begin` onward may have been moved.
 
     Args:
-        dataset: its name.
-        begin: the start of the range to read.
-        divergences: the divergences that concern the read; at least one.
-        held_marks: the marks of the stores that it reads.
-        own_horizons: the horizons of the ledger.
+        dataset: The dataset's name.
+        begin: The start of the period to read.
+        divergences: The signs of a restore that concern this read. There must be at least one.
+        held_marks: The restore detection markers in the databases that will be read.
+        own_horizons: How far each dataset has been moved according to the metadata database.
     """
     other_horizons = [
         *(mark.horizons for mark in held_marks),
@@ -110,18 +113,20 @@ def require_unaffected(
 
 
 def require_lake_known(dataset: str, state: MarkState) -> None:
-    """Raise NotReconciled if a new ledger was installed over a used lake and has not been reconciled with it."""
+    """Raise NotReconciled if the metadata tables are new, the bucket has older data, and `tiering reconcile` has not
+    run.
+    """
     if divergences := [divergence for divergence in state.recorded if divergence.token == NEW_LEDGER.token]:
         raise divergence_error("read", dataset, divergences)
 
 
 def divergence_error(operation: str, subject: str, divergences: Sequence[Divergence]) -> errors.NotReconciled:
-    """Build the error for an operation that must wait until the stores are reconciled."""
+    """Build the error for an operation that is refused after a restore, until `tiering reconcile` has run."""
     return errors.NotReconciled(operation, subject, describe_divergences(divergences), DIVERGENCE_REMEDY)
 
 
 def describe_divergences(divergences: Sequence[Divergence]) -> str:
-    """Describe all divergences in one clause."""
+    """Return a message that says which databases or buckets no longer match Tiering's metadata after a restore."""
     details = "; ".join(divergence.text for divergence in divergences)
     return (
         "the stores have diverged after a restore or failover, and no longer match the ledger (Tiering's record of "

@@ -1,7 +1,10 @@
-"""The planner: decide which units move, and give a reason for every unit that stays.
+"""The planner, which decides for each time range of a dataset whether it moves now, and explains why not otherwise.
 
-Age is measured against the reference clock, min(now, newest row), so that a stalled feed or a wrong clock cannot age
-out all data. It counts from a unit's end: a unit moves only when its youngest possible row is old enough.
+`plan_moves` is the entry point. It does no I/O: planning/survey.py collects its input, and steps.py runs the moves.
+
+A range's age is counted from its end, so it only moves when its youngest possible row is old enough. Ages are measured
+up to the dataset's newest row, or up to now if that is earlier. A stalled feed or a wrong clock therefore cannot make
+all data look old.
 """
 
 from __future__ import annotations
@@ -36,13 +39,15 @@ from tiering.model.text import format_time, plural
 from tiering.policy.spans import due_time, in_utc, subtract_span
 
 RESUMABLE_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED)
-"""A move in one of these states is resumed. A COMMITTED move only waits for the sweep and blocks nothing."""
+"""The states of an unfinished move that the next run continues. A COMMITTED move only awaits cleanup, and blocks
+nothing.
+"""
 
 LEAVING_TRANSITIONS = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.EXPIRE)
-"""The transitions after which the unit's previous store no longer has a copy of it."""
+"""The kinds of move that remove the rows from the tier in which they were stored."""
 
 LEAVING_HOT = (Transition.HOT_TO_WARM, Transition.MERGE)
-"""The transitions that take rows out of the hot tier."""
+"""The kinds of move that take rows out of the hot tier."""
 
 FLOW_TRANSITIONS: dict[str, tuple[Transition, ...]] = {
     Transition.HOT_TO_WARM: LEAVING_HOT,
@@ -51,11 +56,13 @@ FLOW_TRANSITIONS: dict[str, tuple[Transition, ...]] = {
     Transition.ARCHIVE: (Transition.ARCHIVE,),
     Transition.EXPIRE: (Transition.EXPIRE,),
 }
-"""The transitions that each move flow runs, by flow name."""
+"""The kinds of move that each Prefect flow performs, by flow name."""
 
 
 class LateRows(Enum):
-    """How to treat a due unit that has late rows, in a plan that does not include merges."""
+    """What to do with a time range that is due to move but has newly written rows, if the plan does not include
+    merges.
+    """
 
     WAIT = "the unit stays"
     MERGE_FIRST = "the unit's merge is planned"
@@ -70,7 +77,9 @@ class _PlanClock:
     now: datetime
     reference: datetime | None
     cutoffs: dict[Span, datetime] = field(default_factory=dict)
-    """The cutoff time for each age. Cached, because thousands of units use the same few ages."""
+    """A cache of the time before which data has reached each age, because thousands of time ranges use the same few
+    ages.
+    """
 
     def is_past(self, end: datetime, span: Span | None) -> bool:
         if span is None or self.reference is None:
@@ -82,7 +91,9 @@ class _PlanClock:
 
 @dataclass(frozen=True, slots=True)
 class _UnitCase:
-    """The planner's inputs for one unit: its location (`home`), its effective policy, its pins and the clocks."""
+    """The planner's input for one time range: where it is stored (`home`), the ages that apply to it, and the current
+    time.
+    """
 
     dataset: Dataset
     home: Residence
@@ -103,20 +114,20 @@ def plan_moves(
     pins: ActivePins = NO_PINS,
     late_rows: LateRows = LateRows.WAIT,
 ) -> Plan:
-    """Plan at most one move per unit, oldest first. Every other unit gets a `Stay` with its reasons.
+    """Decide for each time range of a dataset, oldest first, either its next move or the reasons why it stays.
 
     Args:
-        dataset: the dataset and its policy.
-        residences: the current location of each unit, in any order.
-        newest_row_at: the time of the dataset's newest row in any tier, or None if it has no rows.
-        now: the time to plan for.
-        transitions: plan only these. A unit that is due for another stays with the reason `other_transition`.
-        pins: the placement pins in force at `now`, from `placement.index_active_pins`.
-        late_rows: what happens to a due unit with late rows, if `transitions` has no merge.
+        dataset: The dataset and its policy.
+        residences: Where each time range is stored now, in any order.
+        newest_row_at: The time of the dataset's newest row in any tier, or None if it has no rows.
+        now: The time to plan for.
+        transitions: The kinds of move to plan. A range that is due for another kind stays, as `other_transition`.
+        pins: The decisions to move ranges earlier or later than the policy, from `placement.index_active_pins`.
+        late_rows: What to do with a due range that has unmerged new rows, if `transitions` includes no merge.
 
     Raises:
-        ValueError: a timestamp has no time zone, or a residence belongs to another dataset.
-        VerificationError: the plan violates an invariant (`check_plan`). This is a bug, and nothing may move.
+        ValueError: A timestamp has no time zone, or a time range belongs to another dataset.
+        VerificationError: The plan failed its own sanity check. This is a bug, and nothing may be moved.
     """
     now = in_utc(now)
     reference = None if newest_row_at is None else min(on_clock(dataset, now), in_utc(newest_row_at))
@@ -138,7 +149,7 @@ def plan_moves(
 
 
 def is_needless_round(transitions: Sequence[Transition], earlier_plans: Sequence[Plan]) -> bool:
-    """Return whether a warm-to-cold round can be skipped, because the previous round's plans show it has no work."""
+    """Return whether a run can skip planning moves to S3, because its earlier plans show that nothing can be due."""
     if tuple(transitions) != (Transition.WARM_TO_COLD,) or not earlier_plans:
         return False
     if any(plan.moves for plan in earlier_plans):
@@ -148,9 +159,9 @@ def is_needless_round(transitions: Sequence[Transition], earlier_plans: Sequence
 
 
 def plan_rounds(dataset: Dataset, transitions: Sequence[Transition]) -> list[tuple[Transition, ...]]:
-    """Split a run's transitions into rounds, each of which is planned and executed before the next.
+    """Split the kinds of move in a run into rounds, each of which is planned and executed before the next.
 
-    If the policy has no warm stage, a unit leaves the hot tier only in the run that also moves it to the lake.
+    If the policy has no warm tier, rows only leave the hot tier in a run that also moves them on to S3.
     """
     if not dataset.policy.skips_warm or not dataset.has_rows:
         return [tuple(transitions)]
@@ -160,7 +171,7 @@ def plan_rounds(dataset: Dataset, transitions: Sequence[Transition]) -> list[tup
 
 
 def passes_warm_tier(dataset: Dataset, unit: Unit, now: datetime) -> bool:
-    """Return whether a unit that leaves the hot tier may go directly to the lake."""
+    """Return whether a time range that leaves the hot tier may skip the warm tier and go directly to S3."""
     policy = dataset.policy
     # A unit that is past its retention expires from the warm tier, and never reaches the lake or its mirrors.
     is_overdue = policy.retention is not None and unit.end <= subtract_span(now, policy.retention)
@@ -168,7 +179,9 @@ def passes_warm_tier(dataset: Dataset, unit: Unit, now: datetime) -> bool:
 
 
 def _effective_policy(dataset: Dataset, residence: Residence, pins: ActivePins) -> Policy:
-    """Return the ages in force for a unit. Pins do not affect cold units or files."""
+    """Return the policy's ages for one time range, adjusted for how often it is read. Cold data and files are not
+    adjusted.
+    """
     is_shifted = residence.tier in (Tier.HOT, Tier.WARM) and dataset.has_rows
     return shift_policy(dataset.policy, pins, residence.unit) if is_shifted else dataset.policy
 
@@ -225,7 +238,9 @@ def _decide_unit(
 def _step_for_late_rows(
     case: _UnitCase, step: Transition, transitions: Collection[Transition], late_rows: LateRows
 ) -> Transition | None:
-    """Choose the transition for a unit with late rows whose next `step` is not in `transitions`; None to wait."""
+    """Choose a move for a time range with unmerged new rows, when this run does not perform its next `step`. None means
+    wait.
+    """
     if late_rows is LateRows.WAIT or step not in LEAVING_HOT:
         return None
     if case.dataset.parent and late_rows is not LateRows.ASSUME_MERGED:
@@ -242,9 +257,9 @@ def _step_for_late_rows(
 
 
 def hold_back_expiries(plan: Plan, residences: Sequence[Residence], relative_plans: Sequence[Plan]) -> Plan:
-    """Remove from a plan the expiries of units whose parent or child rows cannot expire with them.
+    """Remove from a plan the expiry of each time range whose parent or child rows cannot expire at the same time.
 
-    `relative_plans` are the EXPIRE plans of the parent and child datasets.
+    `relative_plans` are the expiry plans of the parent and child datasets.
     """
     tiers = {residence.unit.begin: residence.tier for residence in residences}
     obstacles: dict[datetime, Stay] = {}
@@ -264,7 +279,7 @@ def hold_back_expiries(plan: Plan, residences: Sequence[Residence], relative_pla
 
 
 def _backup_wait_reason(case: _UnitCase, step: Transition) -> Reason | None:
-    """Return why a due unit must wait, if its dataset has `wait_for_backup` and no backup contains it yet."""
+    """Return a reason to postpone a move, if the dataset sets `wait_for_backup` and no backup contains the rows yet."""
     residence = case.home
     if not case.dataset.wait_for_backup or residence.tier is Tier.EXPIRED:
         return None
@@ -279,7 +294,7 @@ def _backup_wait_reason(case: _UnitCase, step: Transition) -> Reason | None:
 
 
 def store_to_back_up(dataset: Dataset, tier: Tier) -> StoreName:
-    """Return the store whose backups contain the dataset's units in this tier. The lake's backup includes files."""
+    """Return which backup (PostgreSQL, MongoDB or S3) contains the dataset's data in this tier."""
     is_object = tier is Tier.COLD or not dataset.has_rows
     return StoreName.LAKE if is_object else StoreName(dataset.hot)
 
@@ -314,7 +329,7 @@ def _resume_open_move(
 
 
 def _next_transition(case: _UnitCase) -> Transition | None:
-    """Return the transition that is due next for a unit, or None."""
+    """Return the kind of move that is due next for a time range, or None if nothing is due."""
     residence = case.home
     policy = case.policy
     may_expire = case.is_due(policy.retention) and not residence.hold
@@ -351,7 +366,7 @@ def _next_transition(case: _UnitCase) -> Transition | None:
 
 
 def _needs_restore(residence: Residence) -> bool:
-    """Return whether the unit's object must be restored before it can be read."""
+    """Return whether a time range's file is in S3 deep archive, and must be restored before it can be read."""
     return (
         residence.storage_class is StorageClass.DEEP_ARCHIVE
         and residence.tier is Tier.COLD
@@ -362,7 +377,7 @@ def _needs_restore(residence: Residence) -> bool:
 def next_storage(
     dataset: Dataset, residence: Residence, reference: datetime | None
 ) -> tuple[StorageClass, Span] | None:
-    """Return the unit's next storage class and its age, or None if there is none."""
+    """Return the next S3 storage class for a time range and the age at which it applies, or None if there is none."""
     if not dataset.storage:
         return None
     class_step = next_class(dataset.storage, residence.storage_class, residence.unit.end, reference)
@@ -401,7 +416,9 @@ def _transition_ages(case: _UnitCase) -> dict[Transition, Span | None]:
 
 
 def _stay_reasons(case: _UnitCase) -> tuple[Reason, ...]:
-    """Explain why nothing is due: the next transition, its date, and whatever blocks or shifts it."""
+    """Explain why a time range does not move now: its next move and date, and anything that blocks or shifts that
+    move.
+    """
     residence = case.home
     reasons = [_hold_reason(residence)] if residence.hold else []
     if residence.tier is Tier.EXPIRED:
@@ -425,7 +442,9 @@ def _stay_reasons(case: _UnitCase) -> tuple[Reason, ...]:
 
 
 def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:
-    """Return the next transition and its date, allowing for pins that expire before then."""
+    """Return the date and kind of a time range's next move, taking into account schedule adjustments that expire before
+    then.
+    """
     start: datetime | None = None
     while True:
         end = case.home.unit.end
@@ -456,7 +475,9 @@ def _unit_pins(case: _UnitCase) -> list[Pin]:
 
 
 def has_passed(dataset: Dataset, residence: Residence, step: Transition, target: str) -> bool:
-    """Return whether a unit is already past a transition. `target` is the storage class of an ARCHIVE."""
+    """Return whether a time range has already undergone this kind of move. For ARCHIVE, `target` is the S3 storage
+    class.
+    """
     if step is Transition.ARCHIVE:
         return (
             residence.tier is Tier.EXPIRED or CLASS_RANKS[StorageClass(target)] <= CLASS_RANKS[residence.storage_class]
@@ -471,7 +492,9 @@ def has_passed(dataset: Dataset, residence: Residence, step: Transition, target:
 
 
 def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:
-    """List the transitions still ahead of a unit, with their ages. A unit under legal hold does not expire."""
+    """List the moves still ahead of a time range, with the age for each. Expiry is left out while there is a legal
+    hold.
+    """
     ages = _transition_ages(case)
     residence = case.home
     if not case.dataset.has_rows or residence.tier is Tier.COLD:
@@ -500,7 +523,9 @@ def _waiting_reason(at: datetime, step: Transition, case: _UnitCase) -> Reason:
 
 
 def _additional_reasons(case: _UnitCase) -> list[Reason]:
-    """List the other facts about a waiting unit: pins, a read copy, deep archive."""
+    """List further notes about a time range that stays: schedule adjustments, a temporary warm copy, or S3 deep
+    archive.
+    """
     residence = case.home
     reasons = []
     for step, _ in _later_stages(case):
@@ -534,10 +559,11 @@ def _hold_reason(residence: Residence) -> Reason:
 
 
 def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pins: ActivePins = NO_PINS) -> None:
-    """Check a plan's invariants, independently of the logic that produced it.
+    """Double-check that a plan is safe, for example that it moves nothing too early and expires nothing under legal
+    hold.
 
     Raises:
-        VerificationError: names the unit and the violated invariant.
+        VerificationError: The plan breaks a rule. The message names the time range and the rule.
     """
     by_begin = {residence.unit.begin: residence for residence in residences}
     planned_begins = [move.unit.begin for move in plan.moves] + [stay.unit.begin for stay in plan.stays]

@@ -15,13 +15,14 @@ from tiering.policy.spans import subtract_span, unit_bounds
 
 @dataclass(frozen=True, slots=True)
 class PastRetention:
-    """A dataset's rows that the next runs will expire.
+    """A summary of a dataset's rows that are past their retention period, and that the next runs will expire.
 
     Attributes:
-        row_count: an estimate if large units are still hot.
-        before: all of the rows are older than this.
-        has_long_trash: some of them arrived past their retention, so the trash is kept for two weeks.
-        deployment, expires_at: the deployment that expires them, and its next run if one is scheduled.
+        row_count: The number of rows. This is an estimate if many of them are still in the hot tier.
+        before: All of the rows are older than this time.
+        has_long_trash: Whether some rows were already too old when inserted, so that the expiry can be undone for two
+            weeks.
+        deployment, expires_at: The Prefect deployment that expires the rows, and its next scheduled run, if any.
     """
 
     dataset: str
@@ -50,9 +51,9 @@ def units_past_retention(
     now: datetime,
     arriving_rows: Mapping[datetime, int],
 ) -> list[Residence]:
-    """List the units that are old enough to expire, and that neither a hold nor `tiering untier` keeps.
+    """List the time ranges that are old enough to expire, and are not protected by a legal hold or by `tiering untier`.
 
-    Rows in `arriving_rows`, counted by time, are listed as further hot units without a location.
+    `arriving_rows` counts rows that are about to be inserted, by time. They are listed as extra hot ranges.
     """
     times = [*arriving_rows, newest_row_at] if newest_row_at else [*arriving_rows]
     if not dataset.is_tiered or dataset.policy.retention is None or not times:
@@ -78,9 +79,9 @@ def units_past_retention(
 def count_past_retention(
     dataset: Dataset, units: Sequence[Residence], arrivals: Mapping[datetime, datetime], now: datetime
 ) -> PastRetention | None:
-    """Summarize the units from `units_past_retention`; None if they contain no rows.
+    """Summarize the time ranges that are past their retention, or return None if they contain no rows.
 
-    `arrivals` maps a unit's start to the time at which its overdue rows were moved out of the hot tier.
+    `arrivals` maps the start of a range to the time at which its overdue rows left the hot tier.
     """
     row_count = sum(residence.row_count + residence.late_count for residence in units)
     if not row_count:
@@ -96,7 +97,9 @@ def count_past_retention(
 
 
 def count_overdue_arrivals(dataset: Dataset, left_hot: Sequence[tuple[Unit, datetime | None]]) -> int:
-    """Count the units with rows that were past their retention at the time when they left the hot tier."""
+    """Count the time ranges whose rows were already past their retention when they were inserted, judging by when they
+    moved.
+    """
     if not dataset.has_rows:  # an object's age counts from its arrival
         return 0
     return sum(arrived_overdue(dataset.policy, unit, left_at) for unit, left_at in left_hot if left_at)

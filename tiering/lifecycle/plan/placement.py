@@ -1,14 +1,14 @@
-"""Decide whether units move earlier or later than the policy says, by read rate, age and importance.
+"""Decide whether data moves earlier or later than the policy says, based on its read rate, age and importance.
 
-The read rate is called *heat*, and a decision to shift a transition is called a *pin*.
+The read rate is called *heat*, and a decision to shift a move is called a *pin*.
 
-Each of the three terms contributes +1, 0 or -1 times its weight; the weights total 100 (docs/optional/placement.md). A
-total of at least `PROMOTE_SCORE` delays a transition, and one of at most `DEMOTE_SCORE` advances it, by
-`shift_max * total / 100` of its age. A shifted age stays within [age * (1 - shift_max), age * (1 + shift_max)],
-retention is never shifted, and stages stay in order. These limits are evaluated on each unit's own dates.
+Each of the three factors contributes +1, 0 or -1 times its weight, and the weights total 100 (see
+docs/optional/placement.md). A total of at least `PROMOTE_SCORE` delays a move, and a total of at most `DEMOTE_SCORE`
+advances it, by `shift_max * total / 100` of its age. An age never changes by more than the fraction `shift_max`,
+retention is never shifted, and the moves stay in order. These limits are evaluated on each time range's own dates.
 
-Two mechanisms prevent flapping: the thresholds for entering and leaving a heat band differ by the factor `HYSTERESIS`,
-and a decision stays in force for the policy's `residency`, however the heat changes.
+Two mechanisms prevent flapping. The read rates for becoming and for ceasing to be hot or cold differ by the factor
+`HYSTERESIS`, and each decision stays in force for at least the policy's `residency`.
 """
 
 from __future__ import annotations
@@ -43,27 +43,31 @@ from tiering.policy.spans import LATEST, add_span, due_time, subtract_span, unit
 
 HOT_ABOVE = 100.0
 COLD_BELOW = 10.0
-"""The thresholds for hot and cold data, in accesses per day. Exactly 100 and exactly 10 are warm."""
+"""The number of reads per day below which data counts as rarely read. Above `HOT_ABOVE`, it counts as frequently
+read.
+"""
 
 HYSTERESIS = 2.0
-"""A heat band is left at its threshold divided (hot) or multiplied (cold) by this factor. It is wide because the
-decayed rate of a dataset that is read only in trading hours swings by a third each day."""
+"""The factor by which the read rate must cross back over its threshold before data stops counting as hot or cold.
+
+It is large because the rate of a dataset that is only read during trading hours swings by a third each day.
+"""
 
 HOT_AGE_MAX = Span(days=7)
 COLD_AGE_MIN = Span(months=24)
-"""Ages below 7 days are hot; ages of 2 years or more are cold."""
+"""The age from which data scores as cold when its tier is recommended. Below `HOT_AGE_MAX`, it scores as hot."""
 
 WEIGHTS = {"heat": 60, "age": 20, "importance": 20}
 PROMOTE_SCORE = 40
 DEMOTE_SCORE = -40
 OBSERVED_MIN = timedelta(days=7)
-"""The minimum observation period before anything is cold, because new counters start at zero."""
+"""How long reads must have been counted before data can count as rarely read, because new counters start at zero."""
 
 MONTH_SECONDS = 2_629_746
 """A twelfth of the mean Gregorian year. Used only for fractions of an age that has months."""
 
 PIN_LIFETIME = Span(days=1)
-"""How long a pin lasts beyond the policy's `residency`. Placement runs renew it after half of this time."""
+"""How long a decision to shift a move lasts beyond the policy's `residency`. It is renewed after half of this time."""
 
 SYMBOLS_MAX = 1000
 SHIFTABLE_TRANSITIONS = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
@@ -73,7 +77,9 @@ _MOVING_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, Sta
 
 @dataclass(frozen=True, slots=True)
 class PlacementScore:
-    """The recommended tier of a dataset (`begin` is None), a unit or a symbol, with the terms behind it."""
+    """The score that recommends a tier for a dataset (`begin` is None), a time range or a ticker symbol, with its
+    factors.
+    """
 
     dataset: str
     begin: datetime | None
@@ -82,17 +88,17 @@ class PlacementScore:
 
     @property
     def is_known(self) -> bool:
-        """Whether the heat is known. Without it, nothing is decided."""
+        """Whether the read rate is known. If it is not, no tier is recommended."""
         return all(term.tier for term in self.terms)
 
     @property
     def total(self) -> int:
-        """The sum of all contributions, between -100 and 100."""
+        """The total score, from -100 (belongs in the cold tier) to 100 (belongs in the hot tier)."""
         return sum(term.contribution for term in self.terms)
 
     @property
     def tier(self) -> Tier | None:
-        """The recommended tier, or None if the heat is unknown."""
+        """The recommended storage tier, or None if the read rate is unknown."""
         if not self.is_known:
             return None
         if self.total >= PROMOTE_SCORE:
@@ -105,13 +111,14 @@ class PlacementScore:
 
 @dataclass(frozen=True, slots=True)
 class PlacementDecision:
-    """The placement decision for one transition of a dataset or unit.
+    """The decision whether to shift one kind of move for a dataset or time range, with the score behind it.
 
     Attributes:
-        transition: None if there is no transition left to shift.
-        verb: "pin", "change", "lift", "renew", "keep" (a pin stays), "wait" (residency), "none" or "unknown".
-        pin: the pin to record, or None if nothing changes.
-        last: the recorded pin that it replaces.
+        transition: The kind of move. None if there is no move left to shift.
+        verb: What happens to the shift: "pin" (new), "change", "lift", "renew", "keep", "wait" (too soon to change),
+            "none" or "unknown".
+        pin: The shift to save, or None if nothing changes.
+        last: The previously saved shift that it replaces.
     """
 
     score: PlacementScore
@@ -124,12 +131,12 @@ class PlacementDecision:
 
 @dataclass(frozen=True, slots=True)
 class PlacementOutcome:
-    """The scores and decisions of one placement run for one dataset.
+    """The decisions to move a dataset's data earlier or later than the policy says, based on how often it is read.
 
     Attributes:
-        heat: a description of the known heat.
-        decisions: those for the dataset, then those for its units, oldest first.
-        hot_symbols: the scores of the symbols that belong in the cache, hottest first.
+        heat: A description of the known read rates.
+        decisions: The decisions for the whole dataset, followed by those for its time ranges, oldest first.
+        hot_symbols: The scores of the ticker symbols that belong in the cache, most read first.
     """
 
     dataset: str
@@ -140,19 +147,21 @@ class PlacementOutcome:
 
     @property
     def changes(self) -> tuple[PlacementDecision, ...]:
-        """The decisions that record a pin."""
+        """The decisions that need to be saved, because they add, change, renew or remove a shift of a move's date."""
         return tuple(decision for decision in self.decisions if decision.pin)
 
 
 @dataclass(frozen=True, slots=True)
 class ActivePins:
-    """A dataset's pins in force at one instant, indexed by unit. Built by `index_active_pins`."""
+    """A dataset's current decisions to move data earlier or later than the policy says, indexed by time range."""
 
     shift_max: float = 0.0
     by_begin: Mapping[datetime | None, tuple[Pin, ...]] = field(default_factory=dict)
 
     def find(self, unit: Unit, transition: Transition) -> Pin | None:
-        """Return the pin that governs a unit's transition: its own, or else the dataset's."""
+        """Return the decision that shifts this kind of move for a time range: its own, else the dataset's, else
+        None.
+        """
         for begin in (unit.begin, None):
             for pin in self.by_begin.get(begin, ()):
                 if pin.transition is transition:
@@ -164,7 +173,9 @@ NO_PINS = ActivePins()
 
 
 def index_active_pins(pins: Iterable[Pin], placement: Placement, now: datetime) -> ActivePins:
-    """Index the pins in force at `now`. Pins of symbols do not apply to units and are skipped."""
+    """Index by time range the decisions to shift moves that are in force at `now`. Those for ticker symbols are
+    skipped.
+    """
     by_begin: dict[datetime | None, tuple[Pin, ...]] = {}
     for pin in pins:
         if now < pin.until and not pin.symbol:
@@ -173,10 +184,10 @@ def index_active_pins(pins: Iterable[Pin], placement: Placement, now: datetime) 
 
 
 def shift_policy(policy: Policy, pins: ActivePins, unit: Unit) -> Policy:
-    """Return the ages in force for one unit: the policy's, shifted by its pins within their bounds.
+    """Return the policy for one time range, with its ages adjusted by the decisions to move it earlier or later.
 
-    Retention is never shifted. Compression moves only as far as is needed to keep the stages in order. If the order and
-    the bounds cannot both be satisfied on the unit's dates, the policy applies unchanged.
+    Retention is never adjusted. The compression age only changes as far as is needed to keep the moves in order. If the
+    adjusted ages cannot be both in order and within their limits, the policy is returned unchanged.
     """
     unit_pins = {step: pins.find(unit, step) for step in SHIFTABLE_TRANSITIONS} if pins.by_begin else {}
     if not any(pin and pin.shift_seconds for pin in unit_pins.values()):
@@ -218,12 +229,12 @@ def scale_age(age: Span, share: float | Fraction) -> Span:
 
 
 def age_bounds(age: Span, placement: Placement) -> tuple[Span, Span]:
-    """Return the earliest and the latest age that placement may give a transition."""
+    """Return the lowest and the highest value to which a policy's age may be adjusted for how often data is read."""
     return scale_age(age, -placement.shift_max), scale_age(age, placement.shift_max)
 
 
 def hot_until(dataset: Dataset, placement: Placement, at: datetime) -> datetime:
-    """Return the earliest time at which the unit that contains `at` may leave the hot tier."""
+    """Return the earliest time at which a row with the timestamp `at` may leave the hot tier."""
     if dataset.policy.hot_age is None:
         return LATEST
     end = at if dataset.table else unit_bounds(at, dataset.unit)[1]  # an owner's partition can end anywhere
@@ -231,9 +242,10 @@ def hot_until(dataset: Dataset, placement: Placement, at: datetime) -> datetime:
 
 
 def _shift_age(age: Span | None, pin: Pin | None, shift_max: float, end: datetime) -> Span | None:
-    """Shift an age by a pin, clamped to the bounds on this unit's dates.
+    """Adjust an age by the shift in `pin`, by at most the fraction `shift_max`, for the time range that ends at `end`.
 
-    It is also clamped to the original age, because 0.94 of a mean month is longer than February.
+    The result never crosses the original age in the wrong direction, as it could because 0.94 of a mean month is longer
+    than February.
     """
     if age is None or pin is None or not pin.shift_seconds:
         return age
@@ -259,7 +271,9 @@ def nominal_seconds(age: Span) -> int:
 
 
 def pin_reason(policy: Policy, pins: ActivePins, unit: Unit, transition: Transition) -> Reason | None:
-    """Explain why a unit's transition is not on the policy's date. Return None if it is."""
+    """Explain why a time range moves earlier or later than the policy says. Return None if it moves on the policy's
+    date.
+    """
     pin = pins.find(unit, transition)
     base_age = transition_age(policy, transition)
     shifted_age = transition_age(shift_policy(policy, pins, unit), transition)
@@ -277,12 +291,14 @@ def pin_reason(policy: Policy, pins: ActivePins, unit: Unit, transition: Transit
 
 
 def transition_age(policy: Policy, transition: Transition) -> Span | None:
-    """Return the age of a transition that placement may shift."""
+    """Return the policy's age for moving to the warm tier or to the cold tier, depending on `transition`."""
     return policy.hot_to_warm if transition is Transition.HOT_TO_WARM else policy.warm_to_cold
 
 
 def heat_term(per_day: float, since: datetime | None, now: datetime, current_band: str = "") -> Term:
-    """Score accesses per day. `current_band` is the band of the decision in force, to which hysteresis applies."""
+    """Score a read rate as hot, warm or cold. `current_band` is the previous rating, which is kept unless clearly
+    outdated.
+    """
     weight = WEIGHTS["heat"]
     value = f"{per_day:.1f}/day"
     if since is None:
@@ -330,10 +346,10 @@ def plan_placement(
     pins: Iterable[Pin],
     now: datetime,
 ) -> PlacementOutcome:
-    """Score a dataset, its units and its symbols, and decide on their pins.
+    """Score a dataset, its time ranges and its ticker symbols, and decide which moves to advance or delay.
 
-    With per-unit counters, each unit gets its own decision; otherwise one decision covers the dataset. `pins` must
-    include the expired pins, because residency is counted from them too.
+    If reads are counted per time range, each range gets its own decision. Otherwise one decision covers the dataset.
+    `pins` must include expired decisions, because the minimum time between changes counts from them too.
     """
     if newest_row_at is None:
         return PlacementOutcome(dataset.name, now, "no rows: nothing to place", ())
@@ -362,7 +378,7 @@ def _describe_heat(heat: Heat) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Scorer:
-    """Scores one dataset and its units, holding the inputs that all decisions share."""
+    """Scores one dataset and its time ranges by read rate, age and importance, and decides which moves to shift."""
 
     dataset: Dataset
     placement: Placement
@@ -479,12 +495,12 @@ class _Scorer:
 
 
 def _changed_at(last_pin: Pin, now: datetime) -> datetime:
-    """Return when the effective shift last changed: when the pin was decided, or when it expired."""
+    """Return when the shift of a move's date last changed: when it was decided, or when that decision expired."""
     return last_pin.until if last_pin.shift_seconds and last_pin.until <= now else last_pin.decided_at
 
 
 def describe_shift(shift_seconds: int) -> str:
-    """Format a shift, for example `2d 19h later`."""
+    """Format the number of seconds by which a move is delayed or advanced, for example as `2d 19h later`."""
     if not shift_seconds:
         return "as the policy says"
     days, hours = divmod(abs(shift_seconds) // 3600, 24)

@@ -1,4 +1,4 @@
-"""Plan a rehydration: which cold units of a range need a read copy, and which already have one."""
+"""Decide which time ranges `tiering rehydrate` must load from S3 into the database, and which are already loaded."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tiering.model import Residence, Tier, Unit
 
 
 class RehydrationAction(StrEnum):
-    """The action for one unit of the range."""
+    """What `tiering rehydrate` does with a time range: load it from S3, keep its existing copy longer, or nothing."""
 
     COPY = "copy"
     EXTEND = "extend"
@@ -21,7 +21,9 @@ class RehydrationAction(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RequestedUnit:
-    """One unit of the range, with its action and the reason."""
+    """A time range that `tiering rehydrate` was asked to load from S3, with the planned action and the reason for
+    it.
+    """
 
     unit: Unit
     verb: RehydrationAction
@@ -31,12 +33,13 @@ class RequestedUnit:
 def plan_rehydration(
     residences: Sequence[Residence], copies: Mapping[datetime, int], begin: datetime, end: datetime
 ) -> tuple[RequestedUnit, ...]:
-    """Choose the action for every unit that overlaps `[begin, end)`. Units are always copied whole.
+    """Decide for each time range that overlaps `[begin, end)` whether to load it from S3. Ranges are always loaded
+    whole.
 
-    `copies` maps the start of a unit to the generation of its existing read copy.
+    `copies` maps the start of each already loaded range to the data version of that copy.
 
     Raises:
-        PermanentError: the range is empty.
+        PermanentError: The period is empty.
     """
     if begin >= end:
         raise PermanentError(

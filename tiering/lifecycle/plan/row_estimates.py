@@ -1,4 +1,4 @@
-"""Estimate the rows of units without counting them."""
+"""Estimate the number of rows in each time range from database statistics, without counting them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ Autovacuum analyses a table that has grown by a tenth.
 def spread_histogram(
     bounds: Sequence[datetime], bucket_rows: float, newest: datetime, grid: UnitGrid
 ) -> dict[Bounds, float]:
-    """Estimate each unit's rows from an equal-height histogram, extrapolated up to the `newest` row."""
+    """Estimate the rows in each time range from an equal-height histogram of times, extrapolated up to the `newest`
+    row.
+    """
     rows: dict[Bounds, float] = defaultdict(float)
     widths = sorted(end - begin for begin, end in pairwise(bounds))
     if not widths:
@@ -53,14 +55,18 @@ def _split_by_unit(begin: datetime, end: datetime, grid: UnitGrid) -> Iterator[t
 
 
 def spread_evenly(row_count: int, first_times: Mapping[Unit, datetime], newest: datetime) -> dict[Unit, int]:
-    """Divide rows among non-empty units by the time that each covers, from its first row on."""
+    """Divide `row_count` among time ranges, in proportion to the time that each range covers from its first row
+    onward.
+    """
     seconds = {unit: max(1.0, (min(unit.end, newest) - at).total_seconds()) for unit, at in first_times.items()}
     total_seconds = sum(seconds.values())
     return {unit: max(1, round(row_count * covered / total_seconds)) for unit, covered in seconds.items()}
 
 
 def hot_cutoff(dataset: Dataset, newest: datetime | None, now: datetime) -> datetime:
-    """Return the latest end time that a unit can have and be due to leave the hot tier, ignoring pins."""
+    """Return the time by which a time range must have ended to be due to leave the hot tier, by the unadjusted
+    policy.
+    """
     reference = on_clock(dataset, now)
     if newest:
         reference = min(reference, newest)

@@ -1,4 +1,4 @@
-"""What a run of moves did, and its summary."""
+"""Collect the results of a run that moves data between tiers, and summarize them in one line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tiering.model.tenants import TenantExpiry
 from tiering.model.text import abbreviate, plural
 
 BLOCKING_REASONS = ("waiting_for_backup", "family", "overlap")
-"""The codes of the reasons for not moving a unit that a run's summary reports, in addition to quarantine."""
+"""The reasons for not moving a time range that a run's summary mentions, in addition to quarantine."""
 
 
 def is_finished(receipt: Receipt) -> bool:
@@ -28,17 +28,17 @@ def is_outdated(receipt: Receipt) -> bool:
 
 @dataclass
 class RunReport:
-    """The results of a run so far.
+    """The results so far of a run that moves data between tiers.
 
     Attributes:
-        due: the planned moves.
-        move_ids, receipts: of the moves that the run worked on, also if they failed.
-        problems: errors by unit or dataset.
-        leased: why a unit was left to another run, by unit.
-        blocked: why a unit cannot move, by unit name.
-        found_quarantined: the units that were in quarantine when they were planned.
-        waits: the moves that a budget held back.
-        backlog: how many due units were left to the next run, because its pass was full.
+        due: The planned moves.
+        move_ids, receipts: The IDs and results of the moves that the run worked on, including failed ones.
+        problems: The error for each time range or dataset that failed.
+        leased: The time ranges that were skipped because another run is moving them, with a message for each.
+        blocked: The time ranges that cannot move yet, with the reason for each.
+        found_quarantined: The time ranges that were already quarantined when the run planned them.
+        waits: The moves that were postponed for lack of disk or WAL space.
+        backlog: The number of due moves that were left to the next run, because this run reached its size limit.
     """
 
     is_dry_run: bool = False
@@ -54,7 +54,7 @@ class RunReport:
     tenant_expiries: list[TenantExpiry] = field(default_factory=list)
 
     def add_plan(self, plan: Plan) -> None:
-        """Add a plan's moves and blocked units to the report. A later plan overrides a unit's blocked status."""
+        """Add a plan's moves and its blocked time ranges to the report. A later plan can unblock a range."""
         known_moves = {(move.unit, move.transition) for move in self.due}
         self.due += [move for move in plan.moves if (move.unit, move.transition) not in known_moves]
         for move in plan.moves:
@@ -70,7 +70,7 @@ class RunReport:
                 self.blocked[stay.unit.name] = reason.text
 
     def describe_waits(self) -> list[str]:
-        """Say why units were left to a later run."""
+        """Return messages that explain why some due moves were left to a later run."""
         texts = [f"{wait.dataset}: {wait.text}" for wait in self.waits if not wait.is_stalled]
         if self.blocked:
             unit, reason = next(iter(self.blocked.items()))
@@ -78,7 +78,9 @@ class RunReport:
         return texts
 
     def to_result(self) -> MoveResult:
-        """Summarize the run. A wait that needs a person counts as a problem."""
+        """Build the flow's result, with a one-line summary. A postponed move that needs an operator counts as a
+        problem.
+        """
         last_receipts = {receipt.unit.name: receipt for receipt in self.receipts}.values()
         finished = [receipt for receipt in last_receipts if is_finished(receipt)]
         newly_quarantined = [receipt.unit for receipt in self.receipts if receipt.state is State.QUARANTINED]
@@ -112,7 +114,7 @@ class RunReport:
 
 
 def _describe_moves(receipts: list[Receipt]) -> list[str]:
-    """Name the units of each transition: `merge: orders/2025-01-01, items/2025-01-01`."""
+    """List the moved time ranges for each kind of move, as in `merge: orders/2025-01-01, items/2025-01-01`."""
     units: dict[tuple[Transition, str], list[Unit]] = defaultdict(list)
     for receipt in receipts:
         units[receipt.transition, receipt.unit.dataset].append(receipt.unit)

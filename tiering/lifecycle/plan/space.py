@@ -29,9 +29,9 @@ class RowSizes:
     """The mean size of a row in each kind of storage, from a sample or from earlier moves. Zero means unknown.
 
     Attributes:
-        table_bytes, key_bytes: in a new table, and in the index of its key.
-        lake_bytes: in a lake file, which has `file_bytes` besides its rows.
-        child_bytes: of the child rows that leave with it.
+        table_bytes, key_bytes: The size in a new PostgreSQL table, and in the index on its key.
+        lake_bytes: The size in a Parquet file. Each file also has an overhead of `file_bytes`.
+        child_bytes: The size of the child rows that are moved together with the row.
     """
 
     table_bytes: float = 0.0
@@ -46,9 +46,9 @@ class CopyProfile:
     """How often a dataset's moves copy each row and how they delete it, for estimating disk and WAL use.
 
     Attributes:
-        hot_copies, export_copies: how often a row is written to a database when it leaves the hot and the warm tier.
-        deletes_rows: whether rows leave by DELETE, which also logs an image of each page.
-        decompresses: whether a DELETE first inserts the rows of compressed chunks into their table and its indexes.
+        hot_copies, export_copies: How often a row is written to a database when it leaves the hot and the warm tier.
+        deletes_rows: Whether rows are removed with DELETE, which also logs an image of each page.
+        decompresses: Whether a DELETE first has to decompress TimescaleDB chunks into their table and indexes.
     """
 
     hot_copies: int = 0
@@ -61,9 +61,9 @@ class CopyProfile:
 
 
 def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_bytes: float) -> SpaceCost:
-    """Estimate the disk, WAL and lake bytes needed to move hot rows into one lake file.
+    """Estimate the disk space, WAL and S3 space needed to move hot rows into one Parquet file.
 
-    `size_bytes` is the fallback where `sizes` are unknown.
+    `size_bytes` is used instead of `sizes` where those are unknown.
     """
     table_bytes = row_count * sizes.table_bytes or size_bytes
     key_bytes = row_count * sizes.key_bytes
@@ -99,12 +99,12 @@ def estimate_oplog(copies: int, count: float, size_bytes: float) -> int:
 
 
 def estimate_loaded_bytes(lake_bytes: int) -> int:
-    """Estimate the size of a lake file's rows in a database, if nothing else is known of them."""
+    """Estimate how much database space the rows of a Parquet file need, from the file's size alone."""
     return round(lake_bytes / DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD])
 
 
 def is_export(dataset: Dataset, move: Move) -> bool:
-    """Return whether a move takes its unit to the lake, directly or later in the same run."""
+    """Return whether a move's rows end up on S3, either directly or later in the same run."""
     is_passing = move.transition is Transition.HOT_TO_WARM and dataset.policy.skips_warm
     return is_passing or move.transition is Transition.WARM_TO_COLD
 
@@ -112,12 +112,12 @@ def is_export(dataset: Dataset, move: Move) -> bool:
 def estimate_move(
     dataset: Dataset, profile: CopyProfile, sizes: RowSizes, move: Move, cold_count: int = 0, warm_count: int = 0
 ) -> SpaceCost:
-    """Estimate the disk, WAL and lake bytes that one move needs.
+    """Estimate the disk space, WAL and S3 space that one move needs.
 
-    `cold_count` is how many of its rows are already in the lake. A merge does not load those into a database.
+    `cold_count` is the number of rows that are already on S3, which a merge does not load into a database.
 
-    If a second move must follow, as for child rows or a policy without a warm tier, the first is charged for both. The
-    second then never waits for space that only its own completion could free.
+    If a second move must follow, as for child rows or a policy without a warm tier, the first move is charged for both.
+    The second move then never waits for space that only its own completion could free.
     """
     rows = estimate_rows(profile, sizes, move.row_count, move.size_bytes)
     extra_bytes = wal_bytes = 0
@@ -161,11 +161,12 @@ class OplogLimit:
 
 @dataclass(frozen=True, slots=True)
 class BudgetUse:
-    """How much of the budgets is in use.
+    """How much of the disk space and WAL allowance for moves is in use.
 
     Attributes:
-        wal_reader, wal_bytes: the archive or replica that is furthest behind, and by how much; empty if there is none.
-        begun: the start of each unit whose move has begun. It continues, because only its end frees space.
+        wal_reader, wal_bytes: The archive or replica that is furthest behind, if any, and its lag in bytes.
+        begun: The start of each time range whose move has begun. Such a move continues, because only finishing frees
+            space.
     """
 
     disk_bytes: int = 0

@@ -1,4 +1,4 @@
-"""The steps of a move, and the batching of a plan's moves into groups that run each step together."""
+"""The steps of a move between tiers, and the grouping of small moves so that they run each step together."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tiering.model import Move, Unit
 
 
 class MoveStep(StrEnum):
-    """The steps of a move, in order."""
+    """The steps of moving rows, in order: make them read-only (seal), check their quality, copy, verify and commit."""
 
     SEAL = "seal"
     CHECK = "check"
@@ -23,16 +23,19 @@ class MoveStep(StrEnum):
 UNITS_MAX = 40
 ROWS_MAX = 400_000
 BYTES_MAX = 128 << 20
-"""A group within these limits finishes each step in seconds, so progress is visible and a crash loses little work."""
+"""The size limit for a group of moves, chosen so that each step takes seconds and a crash loses little work."""
 
 UNITS_MIN = 8
-"""Groups are not split below this size to gain parallelism, as the extra tasks would cost more than they save."""
+"""The number of moves below which a group is not split for parallelism, because extra tasks would cost more than they
+save.
+"""
 
 
 def group_moves(moves: Sequence[Move], lanes: int) -> list[tuple[Move, ...]]:
-    """Split one dataset's moves into groups of consecutive units. A large unit forms a group by itself.
+    """Split a dataset's moves into groups of consecutive time ranges. A large range forms a group by itself.
 
-    `lanes` is the number of groups that run in parallel. Each lane gets a group if there are enough units.
+    `lanes` is the number of groups that run in parallel. There is at least one group per lane if there are enough
+    moves.
     """
     units_per_lane = (len(moves) + lanes - 1) // lanes
     units_max = min(UNITS_MAX, max(UNITS_MIN, units_per_lane))
@@ -52,7 +55,9 @@ def group_moves(moves: Sequence[Move], lanes: int) -> list[tuple[Move, ...]]:
 
 
 def name_units(units: Iterable[Unit]) -> str:
-    """Name ordered units of one dataset: `market_bars/2024-01-03`, or their count with the first and the last."""
+    """Return a short label for sorted time ranges: the name of a single range, or their count with the first and the
+    last.
+    """
     first, *others = units
     if not others:
         return first.name
@@ -61,18 +66,18 @@ def name_units(units: Iterable[Unit]) -> str:
 
 
 class MoveGroup:
-    """Moves of one dataset that take their steps together. Each step's task receives a group and returns the next.
+    """A group of moves that run each step together. Each step's Prefect task receives a group and returns the next one.
 
-    Not a dataclass: Prefect would follow its fields, and draw an edge between any two tasks that share `now`.
+    This is not a dataclass, because Prefect would follow its fields and link any two tasks that share `now`.
 
     Attributes:
-        units: the units that take the next step, by move id.
-        now: the time from which the undo window counts.
-        owner: the run's name in leases and the audit trail.
-        name: names the units that are left, or the last that were.
-        size: the number of units at the start.
-        failed: the error of each unit that failed in an earlier step.
-        leased: the reason for each unit that was left to another run.
+        units: The time ranges that go on to the next step, by move ID.
+        now: The time from which the undo window is counted.
+        owner: The run's name in locks and in the audit trail.
+        name: A label for the remaining time ranges, or for the last ones if none remain.
+        size: The number of time ranges at the start.
+        failed: The error for each time range that failed in an earlier step.
+        leased: A message for each time range that was skipped because another run is moving it.
     """
 
     def __init__(self, units: Mapping[int, Unit], now: datetime, owner: str) -> None:
@@ -98,7 +103,7 @@ class MoveGroup:
 
 
 class StepFailed(Exception):
-    """Raised when a step fails for some or all units of a group. The units in `group` continue to the next step."""
+    """Raised when a step fails for some or all moves of a group. The moves in `group` continue to the next step."""
 
     def __init__(self, message: str, group: MoveGroup) -> None:
         # Pickle rebuilds an exception from its `args`, so both are needed to pass it between processes.

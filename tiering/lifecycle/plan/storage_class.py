@@ -11,7 +11,7 @@ from tiering.policy.spans import due_time, subtract_span
 Ladder = Sequence[tuple[StorageClass, Span]]
 
 CLASS_RANKS = {name: rank for rank, name in enumerate(StorageClass)}
-"""The classes from warmest (STANDARD, 0) to coldest."""
+"""The rank of each S3 storage class, from 0 for STANDARD up to the coldest class."""
 
 RESTORE_HOURS = {"Standard": 12, "Bulk": 48}
 """The maximum duration of a restore from DEEP_ARCHIVE. Source: Amazon S3 User Guide, archive retrieval options."""
@@ -23,15 +23,15 @@ RESTORE_DAYS = 7
 def next_class(
     ladder: Ladder, current: StorageClass, end: datetime, reference: datetime | None
 ) -> tuple[StorageClass, datetime] | None:
-    """Return the next storage class and its due date, or None if there is no colder class.
+    """Return the next S3 storage class for some objects and its due date, or None if there is no colder class.
 
     If several classes are due, the coldest is chosen, because each change costs one request per object.
 
     Args:
-        ladder: (class, age) pairs in order, from the dataset's `storage`.
-        current: the objects' current class.
-        end: the end of their unit, where ages start.
-        reference: the dataset's reference clock. If None, nothing is due.
+        ladder: The (class, age) pairs of the dataset's `storage` setting, in order.
+        current: The objects' current class.
+        end: The end of the objects' time range, from which their age is counted.
+        reference: The time up to which ages are measured. If None, nothing is due.
     """
     colder_steps = [(name, span) for name, span in ladder if CLASS_RANKS[name] > CLASS_RANKS[current]]
     if not colder_steps:
@@ -47,10 +47,10 @@ def next_class(
 
 
 def first_class(dataset: Dataset, end: datetime, now: datetime) -> StorageClass:
-    """Return the class in which a unit's lake object is written.
+    """Return the S3 storage class in which a new Parquet file is uploaded.
 
-    A change of class makes a new version, and a locked one cannot be deleted. A locked object therefore starts in the
-    coldest class that is due and can be read at once.
+    Changing the class creates a new version, and under Object Lock the old version cannot be deleted. A locked file
+    therefore starts in the coldest class that is due and can be read immediately.
     """
     due_classes = [name for name, age in dataset.storage if dataset.lock and end <= subtract_span(now, age)]
     readable_classes = [name for name in due_classes if name is not StorageClass.DEEP_ARCHIVE]
@@ -72,5 +72,5 @@ def nearest_class(name: str) -> StorageClass:
 
 
 def restore_ready_at(asked_at: datetime, speed: str) -> datetime:
-    """Return the time by which the store promises to finish a restore."""
+    """Return the time by which S3 promises to finish a restore from deep archive."""
     return asked_at + timedelta(hours=RESTORE_HOURS[speed])

@@ -1,4 +1,4 @@
-"""Plan how to undo a unit's latest moves, using its move history and the old copies in the trash."""
+"""Plan how to undo the latest moves of a time range, from its history and the old copies that were kept (the trash)."""
 
 from __future__ import annotations
 
@@ -15,32 +15,36 @@ from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, Tra
 
 
 class TrashRole(Enum):
-    """What a trash item holds."""
+    """What an old copy that was kept for undo contains, relative to the move that left it behind."""
 
     COPY = auto()
-    """The whole unit as it was before the move."""
+    """All rows of the time range as they were before the move."""
     LATE = auto()
     """Rows that the move took from the hot tier, or late documents that it took from the warm collection."""
     REPLACED = auto()
     """The older versions of documents that the move replaced."""
     RESULT = auto()
-    """The whole unit as it was after the move: the table from which releases up to 0.4 rewrote a lake file."""
+    """All rows of the time range as they were after the move. Releases up to 0.4 rewrote Parquet files from such a
+    table.
+    """
     OTHER = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class UndoPlan:
-    """The moves of one unit to undo, and the trash from which its earlier state is restored.
+    """The moves of one time range to undo, and the saved old copies from which its earlier state is restored.
 
     Attributes:
-        present: the unit as the ledger has it now.
-        moves: the moves that are undone, newest first.
-        tier: where the unit is afterwards.
-        copy: becomes the unit's copy. None if the unit becomes hot, stays expired, or keeps its warm documents.
-        late: the trash items whose rows become late rows again, newest first.
-        replaced: documents that return to the warm collection.
-        is_missing: the present copy is missing or incomplete, and so is not relied on.
-        lacks_late: the late rows of one of the merges have been swept, so their changes are lost.
+        present: The record of where the time range is stored now.
+        moves: The moves to undo, newest first.
+        tier: The tier that the range will be in afterwards.
+        copy: The old copy that becomes current. None if the range becomes hot, stays expired, or keeps its warm
+            documents.
+        late: The saved rows that had been merged, and will wait to be merged again, newest first.
+        replaced: The older document versions that return to the warm collection.
+        is_missing: Whether the current copy is missing or incomplete, and must not be relied on.
+        lacks_late: Whether the saved rows of one of the merges have already been deleted, so that their changes are
+            lost.
     """
 
     present: UnitRecord
@@ -54,12 +58,12 @@ class UndoPlan:
 
     @property
     def move(self) -> MoveRecord:
-        """The oldest move that is undone: the one whose superseded copy returns."""
+        """The oldest of the moves to undo. The time range returns to its state before this move."""
         return self.moves[-1]
 
     @property
     def items(self) -> list[TrashRecord]:
-        """Every trash item that is needed."""
+        """All saved old copies that the undo needs."""
         return [item for item in (self.copy, *self.late, self.replaced) if item]
 
     @property
@@ -81,17 +85,17 @@ class UndoPlan:
 
 
 def has_deleted_rows(location: str) -> bool:
-    """Return whether a trash location is the table or collection in which a delete keeps the rows that it removed."""
+    """Return whether `location` names a table or collection in which `tiering delete` saves deleted rows for undo."""
     return bool(re.search(rf"_(m?\d+|{SHORT_TAG})_deleted$", without_range(location)))
 
 
 def has_updated_rows(location: str) -> bool:
-    """Return whether a trash location is the table in which an update keeps the old and the new values."""
+    """Return whether `location` names a table in which `tiering update` saves old and new values for undo."""
     return bool(re.search(rf"^tier_trash\..*_(m\d+|{SHORT_TAG})_updated$", location))
 
 
 def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
-    """Classify one of a move's trash items, by the names that its transition gives them."""
+    """Determine from its name and location what an old copy that a move left behind contains."""
     if item.store in ("lake", "files"):
         return TrashRole.COPY
     if has_deleted_rows(item.location) or has_updated_rows(item.location):
@@ -112,18 +116,18 @@ def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
 def plan_undo(
     form: Form, record: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
 ) -> UndoPlan | None:
-    """Plan the undo of a unit's last move, or of every expiry of an expired unit.
+    """Plan the undo of a time range's last move or, if the range has expired, of all its expiries.
 
     Return None if the undo would lose rows or change nothing.
 
-    A change of storage class, and a compression that left no copy, are undone together with the move before them. So
-    is a delete whose rows have been given back. Any other delete ends the search: earlier copies still have its rows.
+    A change of storage class, a compression that left no old copy, and an already undone delete are undone together
+    with the move before them. Any other delete prevents the undo, because older copies still contain the deleted rows.
 
     Args:
-        form: of the dataset.
-        record: the unit's record.
-        moves: all its moves.
-        trash: those of its trash items that can be used.
+        form: Whether the dataset is a table, a collection or a set of files.
+        record: Where the time range is stored now.
+        moves: All moves of the time range.
+        trash: The range's saved old copies that can still be used.
     """
     plan = UndoPlan(record)
     for move in _move_history(record, moves):
@@ -152,7 +156,9 @@ def plan_undo(
 
 
 def _plan_merge_undo(form: Form, plan: UndoPlan, by_role: dict[TrashRole, list[TrashRecord]]) -> UndoPlan | None:
-    """Plan the undo of a merge that replaced no whole copy: a merge into an expired unit or warm documents."""
+    """Plan the undo of a merge that left no complete old copy, because it merged into warm documents or an expired
+    range.
+    """
     move = plan.move
     if not _has_all_late_rows(form, move, by_role):
         return None
@@ -167,9 +173,9 @@ def _plan_merge_undo(form: Form, plan: UndoPlan, by_role: dict[TrashRole, list[T
 def plan_rescue(
     form: Form, record: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
 ) -> UndoPlan | None:
-    """Plan how to recover a unit whose current copy is missing, from the newest complete copy in the trash.
+    """Plan how to recover a time range whose data is missing, from the newest complete old copy that was kept for undo.
 
-    Late rows from later moves are included if they are still in the trash. Return None if there is no complete copy.
+    Rows that later moves merged are included if they are still saved. Return None if there is no complete copy.
     """
     plan = UndoPlan(record, is_missing=True)
     for move in _move_history(record, moves):
@@ -196,7 +202,9 @@ def _superseded_tier(move: MoveRecord) -> Tier | None:
 
 
 def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-    """List the committed moves that led to the present copy, newest first; none if something else has replaced it."""
+    """List the committed moves that produced a time range's current copy, newest first. Empty if a repair replaced the
+    copy.
+    """
     history: list[MoveRecord] = []
     generations = set()
     for move in sorted(moves, key=lambda move: -move.move_id):
@@ -233,7 +241,7 @@ def _trash_by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[Trash
 
 
 def _has_all_late_rows(form: Form, move: MoveRecord, by_role: dict[TrashRole, list[TrashRecord]]) -> bool:
-    """Return whether the trash still has every late row of a merge."""
+    """Return whether all rows that a merge added are still saved for undo."""
     if form is Form.TABLE:
         return bool(by_role[TrashRole.LATE])
     collections = move.documents.trash_collections

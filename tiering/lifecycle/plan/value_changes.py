@@ -26,7 +26,7 @@ from tiering.model.table_time import time_axis
 
 GROUP_ROWS_MIN = 3
 BULK_ROWS_MIN = 8
-"""The fewest changed rows that indicate a migration: with a catalog change (GROUP), and without one (BULK)."""
+"""How many sampled rows must have changed to suggest a migration, if the table's definition is unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class ColumnComparison:
 
     @property
     def value_count(self) -> int:
-        """The number of rows that had a value."""
+        """The number of sampled rows in which the column was not NULL before."""
         return sum(old is not None for old, _, _ in self.cells)
 
     @property
@@ -97,15 +97,16 @@ class ColumnComparison:
 
 @dataclass(frozen=True, slots=True)
 class TableComparison:
-    """Compares a hot table's current catalog entry and sampled rows with those recorded in the ledger.
+    """Detects migrations by comparing a table's current definition and sample rows with those that were recorded
+    earlier.
 
     Attributes:
-        stored: the columns of the moved rows, including retired ones.
-        retyped: the field ids whose stored type is not the hot table's.
-        pairs: the sampled rows that still exist, each with its present version.
-        default_hashes: of each new column's initial default.
-        watches_updates: whether a bulk UPDATE is a sign of a migration, and not of a corrected load.
-        referring_columns: the names of the columns of foreign keys, each with whether it is `ON DELETE SET DEFAULT`.
+        stored: The columns of the moved rows, including dropped ones.
+        retyped: The field IDs of the columns whose type in the moved rows differs from that in the hot table.
+        pairs: The sampled rows that still exist, each with its current version.
+        default_hashes: The hash of each new column's initial default.
+        watches_updates: Whether a bulk UPDATE counts as a sign of a migration, rather than of a corrected data load.
+        referring_columns: The foreign key columns by name, each with whether it is `ON DELETE SET DEFAULT`.
     """
 
     state: MigrationState
@@ -120,7 +121,9 @@ class TableComparison:
     referring_columns: Mapping[str, bool]
 
     def find_changes(self) -> Iterator[ValueChange]:
-        """Yield the changes of values, types and rows that are new or still open."""
+        """Yield the table's changes that have not been applied to the moved rows: new values, new types, or a
+        truncation.
+        """
         before = self.state.facts
         known = {(change.kind, change.field_id): change for change in self.state.changes}
         if self.state.is_replaced or self._is_replaced():
@@ -141,7 +144,9 @@ class TableComparison:
                 yield known.get((ChangeKind.TYPE, field_id), ValueChange(ChangeKind.TYPE, field_id, cause, is_certain))
 
     def list_newly_required(self) -> Iterator[Column]:
-        """Yield the columns that have become NOT NULL, except new ones for which returning rows get a default."""
+        """Yield the columns that have become NOT NULL, except new columns with a default, which moved rows can take on
+        return.
+        """
         if not self.state.facts.columns:
             return
         for column in self.stored:
@@ -282,7 +287,9 @@ def spans_days(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
 
 
 def find_repeated_expressions(state: MigrationState, expressions: Mapping[int, str]) -> set[int]:
-    """Return the field ids whose expression repeats that of the last conversion, with no new change since."""
+    """Return the columns (by field ID) for which the user repeats the last conversion's expression without a new
+    migration.
+    """
     last = state.conversion.expressions
     field_ids = (expressions.keys() & last.keys()) - {change.field_id for change in state.changes}
     return {field_id for field_id in field_ids if _split_sql(expressions[field_id]) == _split_sql(last[field_id])}
@@ -300,7 +307,7 @@ def find_predecessor(column: Column, stored: Sequence[Column]) -> Column | None:
 
 
 def find_text_change(field_id: int, old: TypeFacts, new: TypeFacts) -> ValueChange | None:
-    """Return the change to an enum or composite type that invalidates the text stored in lake files, if any."""
+    """Return the change to an enum or composite type that invalidates the text stored in Parquet files, if any."""
     lost = [label for oid, label in old.labels.items() if oid not in new.labels and label not in new.labels.values()]
     if lost:
         return ValueChange(ChangeKind.TEXT, field_id, f"has lost enum labels ({', '.join(lost)})", is_certain=True)

@@ -1,4 +1,4 @@
-"""Report which units in a time range have passed, failed or not yet had their data quality check."""
+"""Report which time ranges in a period have passed, failed or not yet had their data quality checks."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ class TimeRange:
             )
 
     def touches(self, unit: Unit) -> bool:
-        """Return whether the unit has any time in common with the range."""
+        """Return whether the time range of `unit` overlaps this period."""
         return max(unit.begin, self.begin or unit.begin) < min(unit.end, self.end or unit.end)
 
     def limit_plan(self, plan: Plan) -> Plan:
-        """Return the part of a plan that concerns the units of this range."""
+        """Return the part of a plan that concerns the time ranges which overlap this period."""
         moves = tuple(move for move in plan.moves if self.touches(move.unit))
         return replace(plan, moves=moves, stays=tuple(stay for stay in plan.stays if self.touches(stay.unit)))
 
@@ -47,12 +47,12 @@ def require_zone(instant: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The checkpoint results of a range, by unit name (`market_bars/2024-01-05`).
+    """The data quality status of the time ranges in a period, by name (such as `market_bars/2024-01-05`).
 
     Attributes:
-        passed: the units that passed, now or earlier, or that an operator released by force.
-        quarantined: the units that wait for `tiering release`, each with its problem.
-        pending: the units with rows that have not been checked, each with the reason; mostly they are not due yet.
+        passed: The ranges that passed their checks, or that an operator released by force.
+        quarantined: The ranges that failed and are waiting for `tiering release`, each with its problem.
+        pending: The ranges with unchecked rows, each with the reason. Usually they are not due to move yet.
     """
 
     passed: tuple[str, ...]
@@ -61,7 +61,10 @@ class Verdict:
 
 
 def verdict_of(plan: Plan, residences: Sequence[Residence], checked_begins: Collection[datetime]) -> Verdict:
-    """Classify a plan's units. `checked_begins` has the start of each unit whose open move is past its checkpoint."""
+    """Sort a plan's time ranges into those that passed, failed or still await their data quality checks.
+
+    `checked_begins` contains the start of each range whose unfinished move has already passed the checks.
+    """
     reasons = {move.unit.begin: f"{move.transition} is due" for move in plan.moves}
     for stay in plan.stays:
         reasons[stay.unit.begin] = "; ".join(reason.text for reason in stay.reasons)

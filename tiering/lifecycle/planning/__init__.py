@@ -1,4 +1,4 @@
-"""Collect the facts that the pure planner in plan/ needs: where each unit is, and how often it is read."""
+"""Read the planner's input from the databases: where each time range is stored, and how often it is read."""
 
 from lazy_loader import attach_stub
 

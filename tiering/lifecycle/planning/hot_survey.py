@@ -1,4 +1,4 @@
-"""Find the units that are in a hot table, without the ledger's moves and holds. Read-only."""
+"""Find which time ranges have rows in a dataset's hot PostgreSQL table, and how many. This module only reads."""
 
 from __future__ import annotations
 
@@ -36,11 +36,15 @@ T = TypeVar("T")
 HotSurvey = tuple[list[Residence], list[tuple[Unit, int]], datetime | None]
 
 PARTITIONS_AT_ONCE = 1000
-"""Hot partitions probed per transaction. Each stays locked until the end, and the lock table holds a few thousand."""
+"""How many partitions are examined per transaction. Each stays locked, and PostgreSQL only has a few thousand lock
+slots.
+"""
 
 
 def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> HotSurvey:
-    """Return the hot units, the late row count per unit, and the time of the newest row."""
+    """Return a table's hot time ranges, the number of rows waiting outside their partitions by range, and the newest
+    row's time.
+    """
     if is_dropped(stores, dataset):
         return _survey_dropped_table(stores, dataset)
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection, cache_catalog(connection):
@@ -99,7 +103,7 @@ def _count_waiting_rows(
     is_by_rows: bool,
     is_routine: bool,
 ) -> dict[Unit, int]:
-    """Count the rows of an ordinary table or a late partition by unit."""
+    """Count the rows of an unpartitioned table or of a default partition, by time range."""
     late = tables.late_partition(connection, dataset)
     large = find_large_table(connection, late, dataset) if is_routine and not dataset.parent else None
     if not (is_by_rows or large or tables.has_rows(connection, late)):
@@ -119,7 +123,9 @@ def _estimate_newest_time(connection: Connection, partition: str, dataset: Datas
 
 
 def read_grid(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition] | None = None) -> UnitGrid:
-    """Read the bounds of a dataset's units. `parts` are its hot and sealed partitions, if already listed."""
+    """Read the boundaries of a dataset's existing time ranges. Pass its partitions as `parts` if they are already
+    known.
+    """
     if parts is None and dataset.form is Form.TABLE:
         with stores.hot.transaction("survey", dataset.name) as connection:
             parts = tables.list_hot_and_sealed(connection, dataset)
@@ -130,7 +136,7 @@ def read_grid(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition
 
 
 def count_late_rows(connection: Connection, dataset: Dataset, grid: UnitGrid) -> list[tuple[Unit, int]]:
-    """Count the rows of the late partition by the unit they belong to, oldest first."""
+    """Count the rows in the hot table's default partition by time range, oldest first."""
     counts: dict[tuple[datetime, datetime], int] = {}
     for instant, count in tables.late_counts(connection, dataset, grid.odd_edges):
         bounds = grid.unit_at(instant)
@@ -139,7 +145,7 @@ def count_late_rows(connection: Connection, dataset: Dataset, grid: UnitGrid) ->
 
 
 def _list_hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
-    """List the hot partitions that have rows, oldest first. An empty partition is not a unit yet."""
+    """List the hot partitions that contain rows, oldest first, with their estimated row counts."""
     names = [part.name for part in parts if part.is_bounded and part.size_bytes]
     filled_names = set[str]()
     for start in range(0, len(names), PARTITIONS_AT_ONCE):
@@ -168,10 +174,10 @@ def _list_hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Par
 
 
 def query_existing_tables(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
-    """Query hot tables, retrying without those that another run has moved since they were listed.
+    """Run a query on some hot partitions, and retry without any that another process has moved since they were listed.
 
-    Their units are found in the ledger, which is read later. One snapshot would not help, because PostgreSQL resolves
-    names against the latest catalog.
+    The caller finds the moved partitions later, in Tiering's metadata. Using one snapshot would not help, because
+    PostgreSQL resolves names against the latest catalog.
     """
     while names:
         try:

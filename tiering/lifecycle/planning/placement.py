@@ -1,7 +1,7 @@
-"""Placement: score each dataset and unit by its access frequency (heat), and record the resulting pins.
+"""Score data by how often it is read, and save the resulting decisions to move it earlier or later (placement).
 
-A pin shifts the date of a transition; the next plan then finds the unit due earlier or later. Nothing is moved here.
-Without heat (no Redis, or Redis is down) nothing changes, and existing pins expire on their own dates.
+This module moves nothing. A saved decision (a *pin*) only changes the date on which later plans find a move due. If
+Redis is absent or down, read rates are unknown and nothing changes. Existing decisions then expire on their own.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from tiering.stores.redis.heat import HeatCounters
 log = logging.getLogger(__name__)
 
 Survey = tuple[Sequence[Residence], datetime | None]
-"""The result of `survey`: each unit's location, and the time of the newest row."""
+"""Where each time range of a dataset is stored, together with the time of the dataset's newest row."""
 
 
 @dataclass(frozen=True, slots=True)
 class AppliedPlacement:
-    """What a placement run recorded.
+    """The decisions to move data earlier or later that one placement run made, and which of them it saved.
 
     Attributes:
-        outcome: every decision, with its terms.
-        written: the changes that this run recorded.
-        left: the changes that were skipped because another run had changed the same pin meanwhile.
+        outcome: Every decision, with its score.
+        written: The changes that this run saved.
+        left: The changes that were skipped because another run had changed the same decision meanwhile.
     """
 
     outcome: PlacementOutcome
@@ -42,12 +42,14 @@ class AppliedPlacement:
 
     @property
     def shifts_changed(self) -> int:
-        """The number of transitions whose date changed. Renewals do not count."""
+        """The number of moves whose date was changed. Decisions that were only renewed do not count."""
         return sum(decision.verb != "renew" for decision in self.written)
 
 
 def read_heat(heat: HeatCounters, dataset: str, now: datetime) -> Heat:
-    """Read a dataset's heat. If Redis is absent, down or denies access, return unknown heat instead of raising."""
+    """Read a dataset's read rates from Redis. If Redis is absent, down or denies access, return "unknown" instead of
+    raising.
+    """
     try:
         return heat.read(dataset, now)
     except errors.TieringError as exc:
@@ -64,7 +66,10 @@ def read_heat(heat: HeatCounters, dataset: str, now: datetime) -> Heat:
 def score_dataset(
     stores: Stores, heat: HeatCounters, dataset: Dataset, now: datetime, surveyed: Survey | None = None
 ) -> PlacementOutcome:
-    """Score a dataset, its units and its symbols. Read-only. Pass `surveyed` to reuse a survey."""
+    """Decide which of a dataset's moves to advance or delay, based on read rates, without saving anything.
+
+    If the locations of the time ranges are already known, pass them as `surveyed`.
+    """
     residences, newest = surveyed or survey_dataset(stores, dataset, is_routine=True)
     dataset_heat = read_heat(heat, dataset.name, now)
     pins = placement.list_pins(stores.warm, dataset.name)
@@ -72,15 +77,15 @@ def score_dataset(
 
 
 def place_dataset(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, dry_run: bool) -> AppliedPlacement:
-    """Score a dataset, and record the resulting pins unless this is a dry run."""
+    """Decide which of a dataset's moves to advance or delay, and save those decisions unless this is a dry run."""
     outcome = score_dataset(stores, stores.heat, dataset, now)
     return AppliedPlacement(outcome) if dry_run else apply_placement(stores, outcome, actor)
 
 
 def apply_placement(stores: Stores, outcome: PlacementOutcome, actor: str) -> AppliedPlacement:
-    """Record the decisions, and an audit entry for each changed date, in one transaction.
+    """Save decisions to advance or delay moves, with an audit record for each changed date, in one transaction.
 
-    Idempotent: a decision replaces only the pin that it was based on.
+    This is safe to repeat, because each decision only replaces the earlier decision that it was based on.
     """
     if not outcome.changes:
         return AppliedPlacement(outcome)
@@ -116,7 +121,9 @@ def _audit_details(decision: PlacementDecision) -> dict[str, object]:
 
 
 def format_decisions(outcome: PlacementOutcome) -> dict[datetime | None, tuple[str, ...]]:
-    """Format an outcome's decisions as lines per unit: each term, the total and the consequence."""
+    """Format the decisions to advance or delay moves as text lines per time range: each factor, the total and the
+    effect.
+    """
     by_unit: dict[datetime | None, tuple[str, ...]] = {None: (f"heat: {outcome.heat}",)}
     for decision in outcome.decisions:
         score = decision.score

@@ -1,4 +1,4 @@
-"""Find and count the units in a table that is not partitioned by time.
+"""Find which time ranges have rows in a table that is not partitioned by time, and count those rows.
 
 With an index on the time column, the cost does not depend on the table's size.
 """
@@ -23,19 +23,19 @@ from tiering.stores.postgres.hypertables.chunks import estimate_compressed_rows,
 from tiering.stores.postgres.rows import catalog, links
 
 COUNTED_MAX = 20_000
-"""The most rows that are counted exactly. Larger units get PostgreSQL's estimate."""
+"""The number of rows up to which a time range is counted exactly. Larger ranges get PostgreSQL's estimate."""
 
 ESTIMATED_MIN = 100
 """Estimates below this are replaced by a count, as the rows may have been loaded after the last ANALYZE."""
 
 
 def movable_rows_condition(dataset: Dataset, unit: Unit) -> sql.Composed:
-    """Return the condition for the rows that a move of the unit takes."""
+    """Return the SQL condition that selects the rows which a move of this time range takes out of the table."""
     return sql.SQL("{} AND {}").format(times.unit_condition(unit, dataset), _parent_left_condition(dataset, unit))
 
 
 def _parent_left_condition(dataset: Dataset, unit: Unit) -> sql.Composable:
-    """Build the SQL condition that a child unit's parent rows are no longer in a holding table.
+    """Return a SQL condition that is true once the parent rows of this time range have finished leaving the hot tier.
 
     Child rows must wait until then, because the parent rows may still be put back.
     """
@@ -46,7 +46,7 @@ def _parent_left_condition(dataset: Dataset, unit: Unit) -> sql.Composable:
 
 
 def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dict[Unit, int]:
-    """Count the rows that could be moved, by unit."""
+    """Count the rows of a table that could be moved, by time range."""
     table = partitions.late_partition(connection, dataset)
     if dataset.parent and not partitions.relation_exists(connection, partitions.sealed_parent(dataset.root.name)):
         return {}
@@ -84,7 +84,10 @@ def recount_compressed_units(connection: Connection, dataset: Dataset, counts: M
 def estimate_units(
     connection: Connection, dataset: Dataset, table: str, grid: UnitGrid, moved_ranges: Collection[Bounds]
 ) -> dict[Unit, int]:
-    """Find each unit of an analysed table through its time index, and estimate its rows. Late rows are counted."""
+    """Find a table's non-empty time ranges through its time index, and estimate their rows from statistics.
+
+    Rows in ranges that have already been moved are counted instead.
+    """
     counts = {}
     for unit in _iter_units(connection, dataset, table, grid):
         where = times.unit_condition(unit, dataset)
@@ -102,7 +105,7 @@ def count_rows(connection: Connection, table: str, where: sql.Composable) -> int
 
 
 def count_undated_rows(connection: Connection, dataset: Dataset) -> int:
-    """Count the hot rows that belong to no unit, because they have no valid time.
+    """Count the rows in the hot table that are never moved, because they have no valid time.
 
     No index can find malformed keys that sort among valid ones. They are therefore counted only among the COUNTED_MAX
     lowest keys, where they accumulate as other rows are moved.
@@ -129,7 +132,9 @@ def _estimate_rows(connection: Connection, table: str, where: sql.Composable) ->
 def without_tied_rows(
     stores: Stores, connection: Connection, dataset: Dataset, counts: Mapping[Unit, int]
 ) -> list[tuple[Unit, int]]:
-    """Subtract from each moved unit's count the rows that foreign keys keep hot, because no merge can move them."""
+    """Correct the row counts of already moved time ranges, by subtracting the rows that must stay hot because of
+    foreign keys.
+    """
     if not links.list_links(connection, dataset):
         return list(counts.items())
     moved_ranges = set(stores.ledger.unit_bounds(dataset.name))
@@ -145,9 +150,10 @@ def without_tied_rows(
 def add_unsealed_rows(
     stores: Stores, dataset: Dataset, sealed: Sequence[Residence], counts: Sequence[tuple[Unit, int]]
 ) -> list[Residence]:
-    """List the hot units, combining the rows in holding tables (`sealed`) with those still in the user's table.
+    """List a table's hot time ranges, adding up the rows in holding tables (`sealed`) and those still in the table
+    itself.
 
-    A unit with an open move is included even if it has no rows left.
+    A range with an unfinished move is included even if it has no rows left.
     """
     with stores.hot.transaction("survey", dataset.name) as connection:
         table = partitions.late_partition(connection, dataset)
@@ -167,7 +173,7 @@ def add_unsealed_rows(
 
 
 def _iter_units(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[Unit]:
-    """Yield each non-empty unit, oldest first, with one index lookup per unit."""
+    """Yield each time range that has rows in the table, oldest first, with one index lookup per range."""
     execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
     oldest_query = sql.SQL("SELECT {} FROM {} WHERE {} ORDER BY 1 LIMIT 1")  # PostgreSQL has no min(uuid)
     time = sql.Identifier(dataset.time_column)

@@ -1,6 +1,6 @@
-"""Find where each unit of a dataset is, and plan the moves that are due. Read-only.
+"""Find where each time range of a dataset is stored, and plan the moves that are due. This module only reads.
 
-Separate from api.py, so that planning does not import the code that runs moves.
+It is separate from api.py so that planning does not import the code that runs moves.
 """
 
 from __future__ import annotations
@@ -68,23 +68,24 @@ def require_dataset(stores: Stores, name: str) -> Dataset:
 def survey_dataset(
     stores: Stores, dataset: Dataset, *, is_routine: bool = False
 ) -> tuple[list[Residence], datetime | None]:
-    """Return the current location of every unit of a dataset, and the time of its newest row.
+    """Return where each time range of a dataset is stored, and the time of the dataset's newest row.
 
-    The hot tier is read before the ledger, so a unit that moves in between is found at its new location, never missed.
-    A survey that `is_routine` scans no large table. It estimates row counts, and without a B-tree on the time also the
-    newest row and which units there are (table_search.py).
+    The hot tier is read before Tiering's metadata, so a range that moves in between is found at its new location.
+
+    With `is_routine`, no large table is scanned, and row counts are estimated. If the time column has no B-tree index,
+    the newest row and the list of ranges are estimated too (see table_search.py).
     """
     return surveyor_of(stores, dataset).locate_units(is_routine)
 
 
 def list_remaining_units(stores: Stores, dataset: Dataset) -> list[Residence]:
-    """List the units that have rows outside the trash."""
+    """List the time ranges of a dataset that still have rows in any tier, leaving out expired ones."""
     residences, _ = survey_dataset(stores, dataset)
     return [residence for residence in residences if residence.tier is not Tier.EXPIRED or residence.late_count]
 
 
 def surveyor_of(stores: Stores, dataset: Dataset) -> DatasetSurveyor:
-    """Return the surveyor for a dataset's kind."""
+    """Return the object that finds where a dataset's time ranges are stored, for a table, a collection or files."""
     surveyor_class: type[DatasetSurveyor] = select_by_kind(
         dataset, table=_TableSurveyor, documents=_DocumentSurveyor, files=DatasetSurveyor
     )
@@ -93,17 +94,21 @@ def surveyor_of(stores: Stores, dataset: Dataset) -> DatasetSurveyor:
 
 @dataclass(frozen=True)
 class DatasetSurveyor:
-    """Finds a dataset's units and explains rows that cannot move. This base class handles file datasets."""
+    """Finds where a dataset's time ranges are stored, and explains rows that cannot move. This base class handles
+    files.
+    """
 
     stores: Stores
     dataset: Dataset
 
     def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
-        """Return the location of every unit, and the time of the newest row."""
+        """Return where each time range of the dataset is stored, and the time of the newest row."""
         return files.survey_files(self.stores, self.dataset)
 
     def recount_hot_units(self, residences: Sequence[Residence]) -> list[Residence]:
-        """Recount the hot units whose row counts came from statistics, which are outdated after a bulk load."""
+        """Refresh the row counts of hot time ranges that came from table statistics, which are outdated after a bulk
+        load.
+        """
         return list(residences)
 
     def explain_undated(self) -> tuple[Reason, ...]:
@@ -179,9 +184,9 @@ class _DocumentSurveyor(DatasetSurveyor):
 def _join_ledger(
     stores: Stores, dataset: Dataset, hot_survey: HotSurvey, *, finds_doubled: bool = False
 ) -> tuple[list[Residence], datetime | None]:
-    """Combine a survey of the hot tier with the ledger's units, moves and holds.
+    """Combine the time ranges found in the hot tier with the recorded moved ranges, unfinished moves and legal holds.
 
-    With `finds_doubled`, hot units that overlap another unit are marked.
+    With `finds_doubled`, hot ranges that overlap another range are flagged.
     """
     hot, waiting_counts, newest = hot_survey
     late = {unit.begin: count for unit, count in waiting_counts}
@@ -231,7 +236,7 @@ def _join_ledger(
 
 
 def _find_overlapping_units(dataset: Dataset, units: Sequence[Unit]) -> dict[datetime, str]:
-    """Map the start of each unit that overlaps another to the other's name."""
+    """Map the start of each time range that overlaps another range to the name of that other range."""
     pairs = list(find_overlaps((unit.begin, unit.end) for unit in units))
     pairs += [(later, earlier) for earlier, later in pairs]
     return {begin: Unit(dataset.name, *other).name for (begin, _), other in pairs}
@@ -251,7 +256,7 @@ def _residence_from_record(record: UnitRecord) -> Residence:
 
 
 def _with_empty_partitions(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Unit]:
-    """Return `units` plus the ranges of empty hot partitions, sorted. Those ranges are occupied but not yet units."""
+    """Return `units` plus the time ranges of the empty hot partitions, sorted."""
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
         parts = tables.list_hot_and_sealed(connection, dataset)
     by_begin = {part.begin: Unit(dataset.name, part.begin, part.end) for part in parts if part.begin and part.end}
@@ -285,7 +290,10 @@ def plan_dataset(
     *,
     is_routine: bool = False,
 ) -> Plan:
-    """Plan a dataset's moves at `now`, limited to `transitions` if any are given. See `survey_dataset`."""
+    """Read where a dataset's rows are stored, and plan the moves that are due at `now`, optionally only `transitions`.
+
+    With `is_routine`, large tables are estimated instead of scanned.
+    """
     residences, newest = survey_dataset(stores, dataset, is_routine=is_routine)
     pins = read_active_pins(stores, dataset, now)
     plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins, late_rows)
@@ -307,12 +315,14 @@ def _confirm_expiries(stores: Stores, dataset: Dataset, plan: Plan) -> bool:
 
 
 def list_relatives(stores: Stores, name: str) -> list[Dataset]:
-    """List the other members of a dataset's family, parents first."""
+    """List the datasets that are related to this one as parent or child tables, directly or indirectly, parents
+    first.
+    """
     return [member for member in select_families(stores.policies, [name]) if member.name != name]
 
 
 def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence], *, is_preview: bool = False) -> Plan:
-    """Remove from a plan the expiries of units whose parent or child rows cannot expire at the same time."""
+    """Remove from a plan the expiry of each time range whose parent or child rows cannot expire at the same time."""
     if not any(move.transition is Transition.EXPIRE for move in plan.moves):
         return plan
     late_rows = LateRows.ASSUME_MERGED if is_preview else LateRows.WAIT
@@ -328,7 +338,7 @@ def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence
 
 
 def read_active_pins(stores: Stores, dataset: Dataset, now: datetime) -> ActivePins:
-    """Read the dataset's placement pins that are in force at `now`."""
+    """Read the decisions in force at `now` to move a dataset's data earlier or later than the policy says."""
     pins = list_pins(stores.warm, dataset.name)
     if dataset.table and any(pin.shift_seconds < 0 for pin in pins):
         with stores.hot.transaction("inspect", dataset.table, read_only=True) as connection:

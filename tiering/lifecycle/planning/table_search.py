@@ -1,11 +1,11 @@
-"""Find the units of a large table that has no B-tree on its time, without reading it for every plan.
+"""Find the time ranges in a large table without a B-tree index on its time column, without a scan for every plan.
 
-Young units are estimated from statistics. Old ones come from the last *search*, which counted their rows exactly and is
-recorded in the ledger. A run searches when the estimate has a due unit that the record lacks. Statistics miss single
-rows, so it also searches a changed table as often as READ_SHARE_PER_HOUR allows.
+Recent ranges are estimated from PostgreSQL's statistics. Old ranges come from the last *search*, a scan whose exact
+counts are saved. A run searches again when the statistics show a due range that the last search did not find.
+Statistics miss single rows, so a changed table is also searched as often as READ_SHARE_PER_HOUR allows.
 
-BRIN makes a search cheap, but cannot replace the record: its summaries never shrink, so each page that rows have left
-matches old times for good.
+A BRIN index makes a search cheap, but cannot replace the saved counts. Its summaries never shrink, so a page keeps
+matching old times after its rows have been moved.
 """
 
 from __future__ import annotations
@@ -36,21 +36,22 @@ from tiering.stores.postgres.times import DATED_RANGE
 log = logging.getLogger(__name__)
 
 READ_SHARE_PER_HOUR = 0.005
-"""The fraction of a table that searches may read per hour, on average.
+"""The average fraction of a large table that may be scanned per hour to look for old rows.
 
-A search that reads the whole table is therefore repeated after eight days and eight hours.
+A scan of the whole table is therefore repeated after eight days and eight hours.
 """
 
 PIECE_PAGES = 16_384
-"""Without a useful index, a search reads 128 MB per transaction."""
+"""The number of pages (128 MB) that a scan for old rows reads per transaction, if there is no useful index."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableEstimate:
-    """An estimate of a large table's units from its statistics and its last search, without scanning it.
+    """Estimates the rows per time range in a large table, from its statistics and the saved counts of its last scan.
 
     Attributes:
-        record: its last search, without the units that have moved since; None if there is none, or it `is_outdated`.
+        record: The last scan's counts, without the ranges that have moved since. None if there is none or it is
+            outdated.
     """
 
     dataset: Dataset
@@ -66,7 +67,7 @@ class TableEstimate:
         return max(filter(None, candidates), default=None)
 
     def count_units(self, grid: UnitGrid, moved_ranges: Collection[Bounds]) -> dict[Unit, int]:
-        """Estimate the row count of each unit, oldest first."""
+        """Estimate the number of rows in each time range, oldest first."""
         searched_before = self.record.before if self.record else DATED_RANGE[0]
         counts = Counter[Bounds]()
         for bounds, rows in self._spread_statistics(grid).items():
@@ -91,10 +92,10 @@ class TableEstimate:
 
 
 def read_estimate(stores: Stores, connection: Connection, dataset: Dataset) -> TableEstimate | None:
-    """Estimate the units of a user's large unpartitioned table or default partition.
+    """Estimate the rows per time range in an application's large unpartitioned table or default partition.
 
-    Return None if the table is small or has a B-tree on its time column. Tiering's own late partitions are always
-    counted instead, because they hold only rows that the next run moves.
+    Return None if the table is small or has a B-tree index on its time column. The default partitions that Tiering
+    creates are always counted instead, because they only hold rows that the next run moves.
     """
     if not dataset.table or dataset.parent:
         return None
@@ -116,7 +117,9 @@ def read_estimate(stores: Stores, connection: Connection, dataset: Dataset) -> T
 
 
 def search_if_due(stores: Stores, estimate: TableEstimate, grid: UnitGrid, now: datetime, *, is_forced: bool) -> None:
-    """Count and record the rows that are old enough to move, unless the last recorded search is still usable."""
+    """Scan a large table for rows that are old enough to move, and save the counts, unless the last scan is still
+    usable.
+    """
     dataset = estimate.dataset
     moved_ranges = set(stores.ledger.unit_bounds(dataset.name))
     before, _ = grid.unit_at(max(DATED_RANGE[0], hot_cutoff(dataset, estimate.newest, now)))
@@ -156,7 +159,9 @@ def _is_search_due(estimate: TableEstimate, due_begins: set[datetime], before: d
 
 
 def _search(stores: Stores, estimate: TableEstimate, grid: UnitGrid, record: SearchRecord) -> SearchRecord:
-    """Search the table, and fill in a record's row counts before its cutoff, newest time and undated row count."""
+    """Scan a table, and fill in `record` with the counts of its old rows, its newest time, and the rows without a valid
+    time.
+    """
     table = estimate.table
     known_newest = time_survey.newest_time(estimate.heap_times) or DATED_RANGE[0]
     where = time_survey.outside_condition(estimate.dataset, record.before, known_newest)

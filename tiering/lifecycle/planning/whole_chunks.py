@@ -1,6 +1,6 @@
-"""Decide which units of a hypertable can be moved as whole chunks instead of row by row. Read-only.
+"""Decide which time ranges of a TimescaleDB hypertable can be moved as whole chunks instead of row by row.
 
-tables/chunk_export.py moves the chunks.
+This module only reads. tables/chunk_export.py moves the chunks.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from tiering.stores.postgres.hypertables.chunks import Chunk
 
 UNCOMPRESSED_ROWS_MAX = 50_000
 BATCHES_MAX = 1_000_000
-"""Limits on a unit's uncompressed rows and compressed batches, for a move of whole chunks.
+"""The maximum number of compressed batches in a time range that is moved as whole TimescaleDB chunks.
 
-The commit reads these rows and the batch headers while the hypertable is locked.
+The limit exists because the commit reads the batch headers, and any uncompressed rows, while the hypertable is locked.
 """
 
 ATTEMPTS_MAX = 2
 ATTEMPTS_WINDOW = timedelta(hours=1)
-"""After writes have spoiled ATTEMPTS_MAX exports within this window, a unit is moved row by row instead.
+"""The period within which `ATTEMPTS_MAX` chunk exports may be spoiled by writes before the rows are moved one by one.
 
-Writers cannot hold up a row-by-row move.
+Concurrent writes cannot hold up a row-by-row move.
 """
 
 
 def find_whole_chunks(stores: Stores, dataset: Dataset, units: Sequence[Unit], now: datetime) -> dict[Unit, int]:
-    """Return the hot units that can be moved as whole chunks, each with its size on disk."""
+    """Return the time ranges that can be moved as whole TimescaleDB chunks, each with its size on disk."""
     # With two databases, the chunks could not be dropped in the transaction that commits the move.
     if not (units and dataset.table and dataset.policy.skips_warm and stores.is_one_database) or dataset.parent:
         return {}
@@ -54,7 +54,9 @@ def find_whole_chunks(stores: Stores, dataset: Dataset, units: Sequence[Unit], n
 
 
 def select_chunks(connection: Connection, all_chunks: Sequence[Chunk], unit: Unit) -> list[Chunk]:
-    """Return a unit's chunks if they lie wholly within it, and nearly all of their rows are compressed."""
+    """Return a time range's TimescaleDB chunks if they lie wholly inside it and are nearly all compressed, else an
+    empty list.
+    """
     chunks = [chunk for chunk in all_chunks if chunk.begin < unit.end and unit.begin < chunk.end]
     batch_tables = hypertable.list_batch_tables(chunks)
     if not batch_tables or any(chunk.begin < unit.begin or unit.end < chunk.end for chunk in chunks):

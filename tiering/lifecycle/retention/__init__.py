@@ -1,1 +1,1 @@
-"""Expire units whose retention has ended, with warnings and a longer undo period to guard against mistakes."""
+"""Expire rows whose retention period has ended, with warnings and a longer undo period to guard against mistakes."""

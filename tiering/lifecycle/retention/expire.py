@@ -1,7 +1,7 @@
-"""EXPIRE for tables and documents: hide a unit whose retention has ended. The sweep deletes it after the undo window.
+"""Expire a time range whose retention has ended, by hiding it from queries. The cleanup job deletes the rows later.
 
-Legal holds are checked inside the commit's transaction, so a hold placed just before it still stops the expiry.
-The same transaction expires the unit in every table of a family, so no crash or error leaves a parent without children.
+Legal holds are checked inside the committing transaction, so even a hold placed just before stops the expiry. The same
+transaction expires the range in all parent and child tables, so no crash leaves parents without their children.
 """
 
 from __future__ import annotations
@@ -36,29 +36,33 @@ from tiering.stores.postgres import partitions
 
 
 class UnitExpiry(TransitionEffects):
-    """The steps of an EXPIRE move, which hides a unit from readers and puts its copy in the trash."""
+    """The steps of expiring a time range, which hides its rows from queries and keeps them for undo until the
+    cleanup.
+    """
 
     def __init__(self, read_copies: ReadCopies) -> None:
         self._read_copies = read_copies
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the unit's current copy as the move's source."""
+        """Record the time range's current copy as the data to expire."""
         return context.seal_unit(context.unit_record())
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Advance the move: an expiry makes no new copy."""
+        """Go on to the next step, because an expiry has nothing to copy."""
         return context.advance_and_commit(State.COPIED)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Advance the move. `retire_source` compares each late document with the trash before removing it."""
+        """Go on to the next step, because an expiry has nothing to verify. Saved documents are compared when they are
+        removed.
+        """
         return context.advance_and_commit(State.VERIFIED)
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Hide the unit from all readers. Its last fingerprint stays in the ledger and the audit trail.
+        """Hide the expired time range from all queries. Its last checksum stays in the metadata and the audit trail.
 
         Raises:
-            HeldError: the unit is under legal hold; nothing was changed.
-            LeaseHeld: a relative's unit has another open move; nothing was changed.
+            HeldError: The range is under legal hold. Nothing was changed.
+            LeaseHeld: A parent or child table has an unfinished move of the same range. Nothing was changed.
         """
         with context.commit() as connection:
             unit = context.unit_record()
@@ -87,14 +91,18 @@ class UnitExpiry(TransitionEffects):
 
     @abstractmethod
     def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> DetailsRecord:
-        """Trash the unit's copies in the commit's transaction, and return the details to store with the move."""
+        """Set the expired data aside for later deletion, in the caller's transaction. Return the details to save with
+        the move.
+        """
 
 
 class TableExpiry(UnitExpiry):
-    """Expires a table's unit, or the late rows of one that has expired."""
+    """Expires one time range of a table, or the rows that were inserted into a range after it expired."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the source. For a unit that has expired, seal the late rows that have arrived since."""
+        """Record the data to expire. If the time range has already expired, collect the rows that have been inserted
+        since.
+        """
         unit = context.unit_record()
         return merge.TableMerge().seal(context) if unit.tier is Tier.EXPIRED else context.seal_unit(unit)
 
@@ -109,10 +117,12 @@ class TableExpiry(UnitExpiry):
 
 
 class DocumentExpiry(UnitExpiry):
-    """Expires a collection's unit, or the late documents of one that has expired."""
+    """Expires one time range of a MongoDB collection, or the documents that were inserted into a range after it
+    expired.
+    """
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
+        """Save for undo the documents that were inserted into an already expired time range. Otherwise copy nothing."""
         from tiering.lifecycle.documents import collections  # imports MongoDB's driver
 
         if context.unit_record().tier is not Tier.EXPIRED:
@@ -151,10 +161,10 @@ class DocumentExpiry(UnitExpiry):
 def _join_expiry(
     context: MoveContext, connection: Connection, relative: Dataset
 ) -> tuple[MoveContext, UnitRecord] | None:
-    """Record and lease the expiry of the same unit of a parent or child, in the commit's transaction.
+    """Add the same time range of a parent or child table to an expiry, in the transaction that commits the expiry.
 
     Returns:
-        Its context and its unit, or None if the relative has nothing to expire.
+        The context and the record of the added range, or None if that table has nothing to expire.
     """
     stores = context.stores
     unit = read_unit(connection, replace(context.unit, dataset=relative.name))
@@ -201,7 +211,7 @@ def find_family_expiries(stores: Stores, move_ids: Sequence[int]) -> list[int]:
 
 
 def _retire_object(context: MoveContext, connection: Connection, unit: UnitRecord) -> None:
-    """Remove a cold unit's file from the Iceberg table and trash its object."""
+    """Remove an expired Parquet file from the Iceberg table, and mark it for later deletion."""
     lock_publisher(connection, context.dataset.name)
     withdraw_object(context, connection, unit)
 

@@ -1,4 +1,4 @@
-"""Tell the owner which rows are past their retention, and when they will be deleted. Read-only."""
+"""Tell the user which rows are past their retention period, and when they will be deleted. This module only reads."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ log = logging.getLogger(__name__)
 def find_past_retention(
     stores: Stores, datasets: Iterable[Dataset], now: datetime, arriving_rows: Mapping[datetime, int] | None = None
 ) -> list[PastRetention]:
-    """Survey the datasets, and list those that have rows past their retention.
+    """List the datasets that have rows past their retention period, with a summary of those rows.
 
-    The rows in `arriving_rows`, counted by time, are taken as if they were stored already.
+    `arriving_rows` counts rows that are about to be inserted, by time. They are treated as already stored.
     """
     expiring_datasets = (dataset for dataset in datasets if dataset.is_tiered and dataset.policy.retention)
     reports = (
@@ -49,7 +49,7 @@ def past_retention_of(
     now: datetime,
     arriving_rows: Mapping[datetime, int] | None = None,
 ) -> PastRetention | None:
-    """Count a surveyed dataset's rows that are past their retention; None if there are none."""
+    """Summarize a dataset's rows that are past their retention period, or return None if there are none."""
     units = units_past_retention(dataset, residences, newest_row_at, now, arriving_rows or {})
     if not units:
         return None

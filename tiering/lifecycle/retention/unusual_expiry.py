@@ -1,9 +1,9 @@
-"""Keep the trash of an unusual expiry for two weeks, so that a person can notice a mistake and undo it.
+"""Keep the rows of a suspicious expiry for two weeks, so that a person can notice a mistake and undo it.
 
-plan/expiry.py decides what is unusual. The two weeks count by the database server's clock, so that no `--at` shortens
-them; only `accept_expiries` does.
+plan/expiry.py decides which expiries are suspicious ("unusual"). The two weeks are measured by the database server's
+clock, so `--at` cannot shorten them. Only `accept_expiries` does.
 
-The expiry fires an alert instead of waiting for approval, because retention is often a legal duty.
+Such an expiry raises an alert instead of waiting for approval, because deleting on time is often a legal duty.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ def _refresh_retention(connection: Connection, dataset: Dataset, server_now: dat
 
 
 def review_plan(stores: Stores, plan: Plan) -> None:
-    """Flag a plan's expiries if they are unusual, so that their trash is kept longer.
+    """Flag a plan's expiries if they look like a mistake, so that the expired rows are kept longer for undo.
 
-    The trash of the earlier expiries that contributed to the finding is kept longer too.
+    The rows of earlier expiries that contributed to the suspicion are kept longer too.
     """
     _note_overdue_arrivals(stores, plan)
     moves = [move for move in plan.moves if move.transition is Transition.EXPIRE]
@@ -110,9 +110,10 @@ def _note_overdue_arrivals(stores: Stores, plan: Plan) -> None:
 def _overdue_arrival_reason(
     connection: Connection, dataset: Dataset, moves: Sequence[Move], expired_begins: Collection[datetime], now: datetime
 ) -> str | None:
-    """Return a warning if these expiries remove rows that were past their retention on arrival, or else None.
+    """Return a warning if these expiries remove rows that were already past their retention when inserted, or else
+    None.
 
-    Late rows of the already expired units in `expired_begins` count as arriving now.
+    New rows in the already expired time ranges `expired_begins` count as inserted now.
     """
     arrivals = expiries.overdue_arrivals(connection, dataset.name, [move.unit.begin for move in moves])
     arrivals |= dict.fromkeys(expired_begins, now)
@@ -163,9 +164,9 @@ def format_warning(stores: Stores, move_ids: Sequence[int]) -> str:
 
 
 def accept_expiries(stores: Stores, dataset: Dataset, actor: str) -> int:
-    """Accept the unusual expiries and current retention of a dataset and its relatives. Return the unit count.
+    """Confirm that the flagged expiries and the current retention of a dataset and its related tables are intended.
 
-    Their trash is then kept only for the normal undo window.
+    The expired rows are then only kept for the normal undo window. Return the number of affected time ranges.
     """
     total = 0
     with stores.warm.transaction("accept the expiry of", dataset.name) as connection:

@@ -1,5 +1,5 @@
-"""Move rows in batches out of ordinary tables and hypertables, which have no partitions to detach.
+"""Move rows in batches out of ordinary tables and hypertables, which have no partitions that could be detached.
 
-The owner's table has the role of the late partition. Only the seal step differs (seal.py): it fills the unit's sealed
-table in short batches (batches.py). return_rows.py returns the rows. See docs/reference/existing-tables.md.
+Only the first step of a move differs from that for partitioned tables: seal.py transfers the rows to a read-only
+holding table in short transactions (batches.py). return_rows.py puts rows back. See docs/reference/existing-tables.md.
 """

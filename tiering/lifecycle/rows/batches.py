@@ -48,19 +48,23 @@ Child rows and groups of linked rows are not counted.
 
 ROW_LOCK_MS = 10
 TABLE_LOCK_MS = 250
-"""The longest waits for a lock. Both are below `deadlock_timeout`, so a deadlock fails the batch, not the writer."""
+"""The longest wait for a table lock. It is below `deadlock_timeout`, so a deadlock fails Tiering and not the
+application.
+"""
 
 
 @dataclass(slots=True)
 class BatchConnection:
-    """A connection that moves rows in batches between the user's tables and a holding (sealed) table.
+    """A connection that moves rows in short transactions between the application's tables and a holding table.
 
     Attributes:
-        signature: the schema signature of the owner's tables, taken before `members` was read.
-        has_links: whether foreign keys tie rows into groups (stores/postgres/rows/links.py).
-        may_empty_chunks: whether rows leave a table that can be a hypertable. Its aggregates must not notice that.
-        is_by_position: whether batches name their rows by `ctid`, which a BRIN index must not be preferred to.
-        size: the number of rows for the next batch.
+        signature: A signature of the application tables' definitions, taken before `members` was read.
+        has_links: Whether foreign keys link rows into groups that must move together.
+        may_empty_chunks: Whether rows leave a table that may be a hypertable, whose continuous aggregates must not
+            change.
+        is_by_position: Whether batches select rows by `ctid`, in which case PostgreSQL must not use a BRIN index
+            instead.
+        size: The number of rows for the next batch.
     """
 
     connection: Connection
@@ -82,10 +86,10 @@ class BatchConnection:
             yield self.connection
 
     def run(self, move: Callable[[Connection], int]) -> int:
-        """Run one batch and return its row count. It takes the same table locks as a writer, which block migrations.
+        """Move one batch of rows in a short transaction, and return the row count. Migrations are blocked meanwhile.
 
         Raises:
-            CommitConflict: a lock was not granted in time, or a definition has changed. Open the batches again.
+            CommitConflict: A lock was not granted in time, or a table was altered. Call `open_batches` again.
         """
         self.pacer.wait()
         tables = [member.table for member in self.members]
@@ -126,9 +130,9 @@ class BatchConnection:
     def iter_positions(
         self, table: str, where: sql.Composable, *, has_constraints: bool = False
     ) -> Iterator[list[str]]:
-        """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot.
+        """Yield the `ctid`s of the matching rows in batches, from a server-side cursor that holds no snapshot.
 
-        `has_constraints` says that the condition includes the owner's constraints.
+        `has_constraints` says that the condition includes the application's constraints.
         """
         from tiering.stores.arrow.sizes import split_by_size  # imports Arrow
 
@@ -165,7 +169,9 @@ class BatchConnection:
         return int(rows[0][0]) if rows else self.size
 
     def pack_groups(self, groups: Iterable[list[str]]) -> Iterator[list[list[str]]]:
-        """Yield groups of linked rows, a batch at a time. A group is never split, however large it is."""
+        """Combine groups of rows that are linked by foreign keys into batches. A group is never split, however large it
+        is.
+        """
         batch = []
         row_count = 0
         for group in groups:
