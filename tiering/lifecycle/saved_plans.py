@@ -1,8 +1,8 @@
-"""Saved plans: make a plan with cost estimates, save it, read it back and apply exactly its moves.
+"""Plan moves with cost estimates, save the plan to a file, and later run exactly the moves in that file.
 
-Making a plan is read-only. Applying is refused if the plan was edited, is too old or was made under another policy, or
-if one of its units has moved since. Applying it twice is harmless. The checksum is unkeyed: it detects edits and
-damaged files, not attackers, because anyone who can apply a plan can also run moves directly.
+Making a plan changes nothing, and applying it twice is harmless. A plan is refused if it was edited, is too old or was
+made under another policy, or if one of its time ranges has moved since. The file's checksum has no key, so it detects
+edits and damage but not attackers. Anyone who can apply a plan can also run moves directly.
 """
 
 from __future__ import annotations
@@ -48,18 +48,18 @@ log = logging.getLogger(__name__)
 FORMAT = 1
 VALID_FOR = timedelta(hours=24)
 SAMPLE_MOVES_MAX = 2000
-"""The number of recent finished moves that estimates are based on."""
+"""The number of recently finished moves from which the duration and size of future moves are estimated."""
 
 FINISHED_STATES = (State.COMMITTED, State.RECLAIMED)
 REPLAN_HINT = "To make a new plan, run `tiering plan --out FILE`."
 
 Progress = Callable[[str, int, int], None]
-"""Called with (unit, done, total)."""
+"""A callback that receives the name of a time range, the number of moves done so far, and the total number of moves."""
 
 
 @dataclass(frozen=True, slots=True)
 class SurveyedDataset:
-    """A dataset's state and plan at planning time."""
+    """A dataset's planned moves, together with where its time ranges were stored when the plan was made."""
 
     dataset: Dataset
     residences: tuple[Residence, ...]
@@ -69,27 +69,27 @@ class SurveyedDataset:
 
     @property
     def moves(self) -> dict[datetime, Move]:
-        """The plan's moves, by the start of their unit."""
+        """The planned moves, keyed by the start of their time range."""
         return {move.unit.begin: move for move in self.plan.moves}
 
     @property
     def stays(self) -> dict[datetime, Stay]:
-        """The units that do not move, by their start."""
+        """The time ranges that will not be moved, with the reasons, keyed by their start."""
         return {stay.unit.begin: stay for stay in self.plan.stays}
 
 
 @dataclass(frozen=True, slots=True)
 class EstimatedPlans:
-    """The plans of several datasets at one instant, with their estimated cost.
+    """The planned moves of several datasets, with their estimated cost.
 
     Attributes:
-        surveyed: one entry per dataset.
-        estimates: one per move, in plan order.
-        position: the id of the ledger's last move when the plan was made.
-        survey_seconds: how long the survey took, for reports.
-        space: the cost of all moves, if no budget makes them wait for a sweep.
-        waits: the moves that a budget would hold back now.
-        children: the rows that leave with their parents. `totals` and `space` count their rows and bytes.
+        surveyed: The plan and the current state of each dataset.
+        estimates: The estimate for each move, in plan order.
+        position: The ID of the last recorded move when the plan was made.
+        survey_seconds: How long it took to read the state of the datasets.
+        space: The disk space, WAL and S3 space that all moves need, if none has to wait for a cleanup.
+        waits: The moves that the disk or WAL limit would postpone now.
+        children: The child rows that will move with their parents. `totals` and `space` include them.
     """
 
     now: datetime
@@ -104,17 +104,17 @@ class EstimatedPlans:
 
     @property
     def plans(self) -> tuple[Plan, ...]:
-        """The datasets' plans."""
+        """The plan of due moves for each dataset."""
         return tuple(entry.plan for entry in self.surveyed)
 
 
 @dataclass(frozen=True, slots=True)
 class AppliedPlan:
-    """The result of applying a plan.
+    """The result of running the moves in a saved plan.
 
     Attributes:
-        done_before: the number of moves that an earlier apply or another run had already finished.
-        problems: error messages by unit. The other units were moved.
+        done_before: The number of moves that an earlier attempt or another run had already finished.
+        problems: The error message for each time range that failed. The other ranges were moved.
     """
 
     done_before: int
@@ -130,7 +130,9 @@ def make_plans(
     *,
     is_routine: bool = True,
 ) -> EstimatedPlans:
-    """Plan the datasets at `now` and estimate every move. Read-only; warns if the stores have diverged."""
+    """Plan the datasets' due moves and estimate their cost, without changing anything. Warn of an unreconciled
+    restore.
+    """
     marks.warn_if_diverged(stores)
     started_at = time.perf_counter()
     with stores.warm.transaction("read", "ledger position", read_only=True) as connection:
@@ -182,7 +184,9 @@ def _estimate_moves(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list
 
 
 def find_dataset_notes(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
-    """Report a dataset's rows that belong to no unit. Read-only."""
+    """Return notes about a dataset's rows that never move on their own, such as child rows or rows without a valid
+    time.
+    """
     if dataset.parent:
         return (
             Reason(
@@ -204,7 +208,7 @@ def find_plan_notes(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
 
 
 def find_unmovable_reasons(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
-    """Report a dataset's partitions that can never move, or the obstacles of an ordinary table. Read-only."""
+    """Return the reasons why a table's rows or partitions can never be moved, such as a DELETE trigger."""
     return surveyor_of(stores, dataset).explain_unmovable()
 
 
@@ -344,9 +348,9 @@ def apply_plan(
 def _move_children(
     stores: Stores, root: Dataset, begins: Collection[datetime], now: datetime, owner: str
 ) -> MoveResult:
-    """Move the child rows that were taken together with these parent units.
+    """Move the child rows that left the hot tier together with the parent rows of these time ranges.
 
-    A saved plan cannot list them, because they formed no units when it was made.
+    A saved plan cannot list these moves, because the child rows had not been taken out yet when it was made.
     """
     from tiering.lifecycle.runs.in_place import InPlaceSteps  # a slow import, which making a plan must not pay for
 
@@ -359,7 +363,7 @@ def _move_children(
 
 
 def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime) -> list[tuple[Move, int]]:
-    """Record the follow-up WARM_TO_COLD moves for planned units whose policy has no warm stage."""
+    """Record the follow-up moves to S3 for the planned time ranges whose policy has no warm tier."""
     open_moves: list[tuple[Move, int]] = []
     hot_to_warm_rows = [row for row in rows if row["transition"] == Transition.HOT_TO_WARM]
     for name, dataset_rows in _group_by_dataset(hot_to_warm_rows).items():
@@ -402,7 +406,7 @@ def _group_by_dataset(rows: Sequence[dict[str, Any]]) -> dict[str, list[dict[str
 
 
 def _unfinished_moves(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -> list[dict[str, Any]]:
-    """Drop the moves that any run has finished since the plan was made."""
+    """Return the moves of a saved plan that no run has finished since the plan was made."""
     finished_keys: set[tuple[str, str]] = set()
     with stores.warm.transaction("read", "moves of a plan", read_only=True) as connection:
         for dataset, dataset_rows in _group_by_dataset(rows).items():
@@ -428,7 +432,7 @@ def _is_move_done(row: Mapping[str, Any], history: Sequence[tuple[Any, ...]], po
 def _require_fresh_plan(
     stores: Stores, document: Mapping[str, Any], rows: Sequence[dict[str, Any]], now: datetime
 ) -> None:
-    """Raise PermanentError, listing the changes, if the plan is stale."""
+    """Raise PermanentError if a saved plan is too old, or if the policy or the data has changed since it was made."""
     made_at = _parse_time(document["now"])
     if document["policy_version"] != stores.policies.version:
         cause = (
@@ -482,7 +486,7 @@ def _find_changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now
 
 
 def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdict: Move | Stay | None) -> str | None:
-    """Describe how a unit has changed since the plan was made. Return None if it has not."""
+    """Describe how a time range has changed since the plan was saved. Return None if it has not."""
     unit = _parse_unit(row)
     if residence is None or verdict is None:
         return f"{unit.name} no longer has rows"
@@ -505,9 +509,9 @@ def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdic
 def _begin_moves(
     stores: Stores, rows: Sequence[dict[str, Any]], now: datetime, problems: dict[str, str]
 ) -> Iterator[list[tuple[Move, int]]]:
-    """Record a saved plan's moves, and yield them in waves that fit into the budgets.
+    """Record a saved plan's moves, and yield them in batches that fit into the disk and WAL limits.
 
-    Units that must wait, or that another run has taken, are added to `problems`.
+    Moves that must wait, or whose time range another run is already moving, are added to `problems`.
     """
     waits: list[BudgetWait] = []
     for name, dataset_rows in _group_by_dataset(rows).items():

@@ -1,12 +1,14 @@
-"""The move driver, shared by the flows, the CLI and the fault campaigns.
+"""Run the five steps of a move: make the rows read-only (seal), check their quality, copy, verify and commit.
 
-`run_step` runs one step for a group of moves: it leases them, performs each one's effect and advances it in the ledger.
-Steps are idempotent: one whose state has already been reached returns at once, so any process can repeat any step after
-a crash. `run_group` runs the steps in order in this process; the flows run each as a task (flows/lifecycle.py).
+`run_step` runs one step for a group of moves. It locks the moves, calls the step's implementation (see effects.py), and
+saves each move's new state. A step that has already been completed returns immediately, so any process can repeat any
+step after a crash. `run_group` runs all steps in this process, whereas the Prefect flows run each step as a task
+(flows/lifecycle.py).
 
-Every step first checks the high-water marks (integrity/marks.py). If the moves change a store outside the ledger's
-database, the commit step writes a mark before their commits, which reveals a restore that loses a copy. It writes
-another mark before any source is retired, which reveals a restore that loses a commit.
+Every step first checks that no database or bucket has been restored (integrity/marks.py). If the moves change anything
+outside the metadata database, the commit step writes two restore detection markers. The first, before the commits,
+reveals a restore that loses a new copy. The second, before the source rows are removed, reveals a restore that loses a
+commit.
 """
 
 from __future__ import annotations
@@ -53,7 +55,9 @@ STATE_AFTER_STEP = {
     MoveStep.VERIFY: State.VERIFIED,
     MoveStep.COMMIT: State.COMMITTED,
 }
-"""The state after each step. A check leaves the move SEALED and sets `is_checked` in its details."""
+"""The state that a move reaches with each step. The quality check has no state of its own, and only sets
+`is_checked`.
+"""
 
 QUOTED_ERRORS_MAX = 5
 
@@ -69,12 +73,12 @@ class StepResult:
 
 @dataclass(frozen=True, slots=True)
 class GroupOutcome:
-    """The result of one or more steps for a group of moves, by move id.
+    """The result of one or more steps for a group of moves, by move ID.
 
     Attributes:
-        done: moves that completed the step or were quarantined by it.
-        leased: moves that were skipped because another run holds their lease.
-        failed: moves for which the step raised an error.
+        done: The moves that completed the step, or that were quarantined because they failed a check.
+        leased: The moves that were skipped because another process has locked them.
+        failed: The moves for which the step raised an error.
     """
 
     done: Mapping[int, StepResult]
@@ -88,13 +92,13 @@ class GroupOutcome:
 
 
 class UnitsFailed(ExceptionGroup[Exception]):
-    """A step failed for some units of a group. `outcome` also has the results of the others."""
+    """Raised when a step fails for some moves of a group. `outcome` also contains the results of the other moves."""
 
     outcome: GroupOutcome
 
     @classmethod
     def from_outcome(cls, outcome: GroupOutcome) -> UnitsFailed:
-        """Build the error from an outcome. The message quotes the first failures, each of which names its unit."""
+        """Build the exception for a step that failed for some moves. Its message quotes the first few errors."""
         message = "; ".join(str(error)[:400] for error in list(outcome.failed.values())[:QUOTED_ERRORS_MAX])
         error = cls(message, list(outcome.failed.values()))
         error.outcome = outcome
@@ -104,7 +108,9 @@ class UnitsFailed(ExceptionGroup[Exception]):
 def run_group(
     stores: Stores, move_ids: Sequence[int], now: datetime, owner: str, steps: Iterable[MoveStep] = MoveStep
 ) -> GroupOutcome:
-    """Run the steps for a group of moves. A move that fails, is leased or is quarantined does not stop the rest."""
+    """Run the steps in order for a group of moves. A move that fails or is locked elsewhere does not stop the
+    others.
+    """
     total = GroupOutcome({}, {}, {})
     for step in steps:
         if not move_ids:
@@ -129,13 +135,14 @@ def run_step(
     owner: str,
     on_quarantine: Callable[[CheckpointReport], None] | None = None,
 ) -> GroupOutcome:
-    """Run one step for each move in turn. Leasing, reading the columns and recording timings happen once for all.
+    """Run one step, such as copy or verify, for each move of a group in turn.
 
-    `on_quarantine` receives the report of each unit that fails its checkpoint.
+    Locking the moves, reading the table's columns and recording timings are done once for the whole group.
+    `on_quarantine` receives the report of each time range that fails its data quality checks.
 
     Raises:
-        UnitsFailed: the step failed for some moves. A retry repeats only the unfinished work.
-        NotReconciled: the stores diverge after a restore or failover.
+        UnitsFailed: The step failed for some moves. A retry only repeats the unfinished work.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
     """
     # Once per step is enough: a column added after this read has no values in any sealed unit.
     layout = functools.cache(lambda dataset: columns.record_layout(stores, dataset, owner))
@@ -192,7 +199,9 @@ def run_step(
 
 @contextlib.contextmanager
 def _collect_error(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[int, Exception]) -> Iterator[None]:
-    """Record a move's error, so that the other moves continue. NotReconciled and NotOwner stop them all."""
+    """Catch and record one move's error, so that the other moves continue. NotReconciled and NotOwner are not
+    caught.
+    """
     try:
         yield
     except errors.LeaseHeld as exc:
@@ -204,7 +213,9 @@ def _collect_error(move_id: int, leased: dict[int, errors.LeaseHeld], failed: di
 
 
 class _RestoreGuard:
-    """Checks the high-water marks, and optionally advances them, once for all moves that change the same stores."""
+    """Checks that no database or bucket was restored, only once for all moves of a step that change the same
+    systems.
+    """
 
     def __init__(self, stores: Stores, step: MoveStep) -> None:
         self._stores = stores
@@ -218,7 +229,10 @@ class _RestoreGuard:
 
 
 def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) -> MoveRecord:
-    """Return a leased move. Raise the error that prevented the lease, or an earlier attempt's verification failure."""
+    """Return the move if it was locked successfully and may run.
+
+    Otherwise raise the error from locking it, or the verification failure of an earlier attempt.
+    """
     if not isinstance(lease, MoveRecord):
         raise lease
     # A delete has opened this move since the caller planned. Only that delete knows which rows to remove.
@@ -239,7 +253,7 @@ def _effects_of(context: MoveContext) -> TransitionEffects:
 
 
 def _checkpoint_of(effects: TransitionEffects) -> Callable[[MoveContext], CheckpointReport] | None:
-    """Return the method that runs a transition's data quality check; None if it has no such check."""
+    """Return the method that runs the data quality checks for this kind of move, or None if it has no such checks."""
     if isinstance(effects, SinglePassTransitionEffects):
         return effects.check_and_copy
     return effects.check if isinstance(effects, CheckedTransitionEffects) else None
@@ -260,7 +274,7 @@ def _run_move_step(context: MoveContext, step: MoveStep) -> StepResult:
 
 
 def _run_checkpoint(context: MoveContext) -> StepResult:
-    """Run the checkpoint of a sealed move, and quarantine the move if it fails."""
+    """Run the data quality checks on a move's rows, and pause (quarantine) the move if they fail."""
     record = context.record
     if record.state is not State.SEALED or record.details.is_checked:
         return StepResult(record)
@@ -301,11 +315,11 @@ def _without_samples(report: CheckpointReport) -> CheckpointReport:
 
 
 def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
-    """Perform a step's effect, which advances the move to the step's state.
+    """Run the seal, copy, verify or commit step of one move, unless the move has already completed that step.
 
     Raises:
-        PermanentError: an earlier step has not run.
-        VerificationError: the copy differs from its source. The move is quarantined and all copies are kept.
+        PermanentError: An earlier step has not run.
+        VerificationError: The copy differs from its source. The move is quarantined, and all copies are kept.
     """
     record = context.record
     state = STATE_AFTER_STEP[step]
@@ -367,7 +381,9 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
 
 @contextlib.contextmanager
 def _explain_forced_duplicates(context: MoveContext) -> Iterator[None]:
-    """Raise DuplicateRows if the warm table refuses the rows of a unit that was forced past its checkpoint."""
+    """Turn a constraint violation into DuplicateRows, if rows with duplicate keys were forced past the data quality
+    checks.
+    """
     try:
         yield
     except errors.PermanentError as exc:
@@ -400,10 +416,10 @@ def _quarantine_move(
     is_unequal: bool = False,
     report: CheckpointReport | None = None,
 ) -> MoveRecord:
-    """Stop a move until an operator releases it; it then continues from `resume_at`. `report` is its failed check.
+    """Pause a move until an operator runs `tiering release`. The move will then continue from the state `resume_at`.
 
-    `is_unequal` means that the copy failed verification. A move that has taken rows from an ordinary table returns
-    them, and resumes from PLANNED instead.
+    `report` is the failed data quality check, if any. `is_unequal` says that the copy failed verification. If the move
+    took rows out of an unpartitioned table, it puts them back, and will start again from PLANNED.
     """
     returns_rows = seal_takes_rows(context)
     with context.stores.warm.transaction("quarantine", str(context.record)) as connection:

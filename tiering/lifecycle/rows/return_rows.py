@@ -1,4 +1,6 @@
-"""Move rows from a holding (sealed) table back to the user's table, after a quarantine or for `untier`."""
+"""Put rows back from Tiering's holding table into the application's table, after a failed check or for `tiering
+untier`.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +32,10 @@ from tiering.stores.postgres.rows.constraints import find_violations
 log = logging.getLogger(__name__)
 
 REFUSALS_MAX = 100
-"""After this many rejected rows, the return after a quarantine stops bisecting failed batches.
+"""The number of rejected rows after which failed batches are no longer split, when rows are put back after a failed
+check.
 
-Every run repeats that return. An untier has no such limit.
+Every run repeats that attempt, so it must stay cheap. `tiering untier` has no such limit.
 """
 
 CAUSES_MAX = 5
@@ -51,7 +54,9 @@ class ReturnedRows:
 
 @dataclass(slots=True)
 class _ReturnTally:
-    """The progress of a return, kept across retries. `refusals` has the first error of each constraint or trigger."""
+    """The counts of rows put back and rejected so far, kept across retries. `refusals` has each constraint's first
+    error.
+    """
 
     tries_every_row: bool = False
     row_count: int = 0
@@ -66,14 +71,16 @@ def describe_refusals(dataset: Dataset, table: str, row_count: int, causes: Iter
 
 
 def return_sealed_rows(stores: Stores, dataset: Dataset, table: str) -> ReturnedRows:
-    """Move a sealed table's rows back with their children, and drop it. Can be killed and repeated.
+    """Move the rows of a holding table back into the application's table with their child rows, and drop the holding
+    table.
 
-    A child's rows go to its late table, and follow when their parent rows do. Rows that the owner's table refuses stay
-    where they are, visible to readers. The caller keeps the unit from moving meanwhile.
+    This is safe to interrupt and repeat. A child dataset's rows go to its `_late` table, and return when their parent
+    rows do. Rows that the application's table rejects stay where they are, and queries still see them. The caller must
+    keep other moves of the time range from running.
 
     Raises:
-        CommitConflict: a table or a conflicting row stayed locked.
-        IncompatibleColumns: a type has changed in a way that the rows cannot follow.
+        CommitConflict: A table or a conflicting row stayed locked.
+        IncompatibleColumns: A column's type has changed, and the rows no longer fit.
     """
     _retry_on_conflict(_unfence_table, stores, table)
     return _retry_on_conflict(_drain_sealed_table, stores, dataset, table, _ReturnTally(tries_every_row=True))
@@ -131,7 +138,9 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
 def _return_pieces(
     batches: BatchConnection, split: SplitRelation, skips_existing: bool, tally: _ReturnTally
 ) -> list[str]:
-    """Try once to move each row back, skipping rows known to violate a constraint. Return the violations."""
+    """Try once to put each row back into the application's table, skipping rows that violate a constraint. List the
+    violations.
+    """
     table = batches.members[0].holding_table
     causes: list[str] = []
     for piece in split.pieces:
@@ -149,7 +158,9 @@ def _return_pieces(
 
 
 def _return_linked_rows(batches: BatchConnection, skips_existing: bool, tally: _ReturnTally) -> None:
-    """Move back each group of mutually referring rows in one statement. Rejected groups are left to the caller."""
+    """Put back each group of rows that reference each other in one statement. Rejected groups are left for the
+    caller.
+    """
     tables = {member.dataset.name: member.holding_table for member in batches.members}
     with batches.transaction() as connection:
         linked_rows = links.find_linked_rows(connection, batches.dataset, sql.SQL("true"), tables=tables)
@@ -187,7 +198,9 @@ def _return_batch(batches: BatchConnection, positions: list[str], skips_existing
 
 
 def seal_takes_rows(context: MoveContext) -> bool:
-    """Return whether a move takes rows out of the user's table that must be put back if it is quarantined."""
+    """Return whether a move deletes rows from the application's table, so that they must be put back if a check
+    fails.
+    """
     if not context.dataset.table or context.record.transition not in (Transition.HOT_TO_WARM, Transition.MERGE):
         return False
     with context.stores.hot.transaction("inspect", context.dataset.table) as connection:
@@ -195,7 +208,10 @@ def seal_takes_rows(context: MoveContext) -> bool:
 
 
 def return_quarantined_rows(context: MoveContext) -> MoveRecord:
-    """Put a leased, quarantined move's rows back into the user's table. Record any failure in its `problem`."""
+    """Put the rows of a move that failed its checks back into the application's table.
+
+    The caller must hold the move's lock. If some rows cannot be put back, that is added to the move's `problem`.
+    """
     stores = context.stores
     return_problem = ""
     if not (table := _find_sealed_table(context)):
@@ -218,7 +234,9 @@ def return_quarantined_rows(context: MoveContext) -> MoveRecord:
 
 
 def resume_return(context: MoveContext) -> None:
-    """Resume putting a quarantined move's rows back into the user's table, unless another run is doing so."""
+    """Continue putting the rows of a failed move back into the application's table, unless another process is doing
+    so.
+    """
     if context.record.state is State.QUARANTINED and seal_takes_rows(context) and _find_sealed_table(context):
         with suppress(errors.LeaseHeld), context.stores.ledger.lease(context.record.move_id, context.owner) as record:
             # An operator may have released the move before the lease was taken.

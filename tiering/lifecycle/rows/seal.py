@@ -1,7 +1,7 @@
-"""The first step of a move from an ordinary table: transfer the unit's rows to a holding ("sealed") table.
+"""The first step of a move from an unpartitioned table: transfer the time range's rows to a holding ("sealed") table.
 
-The sealed table is attached from the start, so readers find each row throughout, and a killed step continues where it
-stopped. A row that stays locked, or arrives behind the batches, is a late row for the next merge.
+Queries include the holding table from the start, so they always find each row, and an interrupted step continues where
+it stopped. A row that stays locked, or that is inserted after its batch has run, is left for the next merge.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tiering.stores.postgres.value_sizes import has_toast_data
 log = logging.getLogger(__name__)
 
 LINKED_PAIRS_MAX = 1_000_000
-"""The limit on foreign key references within a unit, because linked rows are grouped in memory.
+"""The maximum number of foreign key references within a time range, because linked rows are grouped in memory.
 
 Each reference counts once in each direction.
 """
@@ -44,19 +44,20 @@ Building the index afterwards could not be throttled.
 """
 
 PASSES = 3
-"""How often the unit is searched for rows that were locked or updated when their batch ran."""
+"""The maximum number of passes over a time range, to pick up rows that were locked or updated when their batch ran."""
 
 
 def seal_rows(
     context: MoveContext, on_fenced: Callable[[MoveContext, Connection, str], None] = lambda *_: None
 ) -> MoveRecord:
-    """Move the unit's rows into its holding table, then block writes to it. Cancel the move if there are no rows.
+    """Move a time range's rows from the application's table into a holding table, and make that table read-only.
 
-    `on_fenced` is called with the sealed table's name, in the transaction that blocks writes to that table.
+    If there are no rows, the move is cancelled. `on_fenced` is called with the holding table's name, in the transaction
+    that makes it read-only.
 
     Raises:
-        SchemaMismatch: the table has gained a foreign key, trigger or other obstacle. No further row has moved.
-        CommitConflict: the table, or all of the unit's rows, stayed locked.
+        SchemaMismatch: The table has gained a foreign key, trigger or other obstacle. No further row was moved.
+        CommitConflict: The table, or all rows of the time range, stayed locked.
     """
     table = _open_sealed_table(context)
     with open_batches(context.stores, context.dataset, table, context.record.row_count) as batches:
@@ -96,7 +97,9 @@ def seal_rows(
 
 
 def _report_tied_rows(context: MoveContext, rows: links.LinkedRows, *, is_whole_unit: bool) -> None:
-    """Warn about rows that foreign keys keep in the hot table. Raise SchemaMismatch if they block the whole unit."""
+    """Warn about rows that cannot be moved because of foreign keys. Raise SchemaMismatch if no row of the range can
+    move.
+    """
     names = ", ".join(key.name for key in rows.tying_keys)
     cause = (
         f"moving these rows would break references, because foreign keys connect {plural(len(rows.tied), 'row')} "
@@ -112,7 +115,9 @@ def _report_tied_rows(context: MoveContext, rows: links.LinkedRows, *, is_whole_
 
 
 def _open_sealed_table(context: MoveContext) -> str:
-    """Create the sealed table, or reopen that of an earlier attempt. A run that has lost its lease can do neither."""
+    """Create the holding table for a move's rows, or reopen that of an earlier attempt. Fail if the move's lock was
+    lost.
+    """
     stores = context.stores
     dataset = context.dataset
     unit = context.unit
@@ -137,7 +142,10 @@ def _open_sealed_table(context: MoveContext) -> str:
 
 
 def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[bool, links.LinkedRows]:
-    """Move the unit's rows. Return whether all movable rows were moved, and the rows linked by foreign keys."""
+    """Transfer a time range's rows to its holding table in batches.
+
+    Return whether all movable rows were transferred, and the rows that are linked by foreign keys.
+    """
     dataset = context.dataset
     root = batches.members[0]
     sealed_table = root.holding_table
@@ -226,9 +234,9 @@ def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bo
 
 
 def _move_batch(batches: BatchConnection, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:
-    """Move one batch, and return whether it is certain that no row was skipped.
+    """Transfer one batch of rows to the holding table, and return whether it is certain that no row was skipped.
 
-    The result is always False for a table with children or links, whose batches skip locked rows from the start.
+    The result is always False for a table with child tables or linked rows, whose batches always skip locked rows.
     """
     members = batches.members
 

@@ -1,4 +1,4 @@
-"""Run the due moves of one transition without Prefect, for `tiering run`."""
+"""Run all due moves of one kind, such as hot to warm, without Prefect. The command `tiering run` uses this."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from tiering.stores.opening import Stores
 
 @dataclass(frozen=True, slots=True)
 class DueMovesResult:
-    """A run's report and warnings, and the disk space of the datasets that moved."""
+    """The result of `tiering run`: its report, its warnings, and the disk usage of the datasets whose rows were
+    moved.
+    """
 
     report: RunReport
     conflict_warnings: list[str]
@@ -31,7 +33,9 @@ class DueMovesResult:
 
     @property
     def receipts(self) -> list[Receipt]:
-        """The receipts to show. A move that failed or was leased has a message instead."""
+        """The move results to display. Moves that failed, or that another run had locked, are reported by a message
+        instead.
+        """
         report = self.report
         stopped_units = report.problems.keys() | report.leased.keys()
         return [
@@ -40,7 +44,7 @@ class DueMovesResult:
 
     @property
     def problems(self) -> list[str]:
-        """The failures, and the waits for a budget that need a person."""
+        """The error messages of the run, including postponed moves that cannot continue without an operator."""
         stalls = [errors.StoreFull("move", wait.dataset, wait.text) for wait in self.report.waits if wait.is_stalled]
         return [*self.report.problems.values(), *map(str, stalls)]
 
@@ -56,9 +60,9 @@ def run_due_moves(
     expire_tenants: Callable[[str], TenantExpiry],
     reconcile: Reconcile,
 ) -> DueMovesResult:
-    """Run the due moves of one transition. `datasets` must include all of their parents and children.
+    """Run all due moves of one kind, such as hot to warm. `datasets` must include all their parent and child datasets.
 
-    A merge also runs the expensive searches that scheduled runs skip.
+    A merge also runs the expensive searches for new rows and conflicts that scheduled runs usually skip.
     """
     is_merge = transition is Transition.MERGE
     steps = InPlaceSteps(
@@ -85,7 +89,9 @@ def preview_due_moves(
     now: datetime,
     preview_tenants: Callable[[str], TenantExpiry],
 ) -> RunReport:
-    """Plan a transition as a flow's dry run does. Read-only. `datasets` must include all parents and children."""
+    """List the due moves of one kind without running them. `datasets` must include all their parent and child
+    datasets.
+    """
     run = MoveRun(InPlaceSteps(stores, now, owner=""), dry_run=True, expire_tenants=preview_tenants)
     return run.run(datasets, [transition])
 
@@ -93,9 +99,9 @@ def preview_due_moves(
 def list_expiring_units(
     stores: Stores, datasets: Sequence[Dataset], now: datetime
 ) -> list[tuple[str, int | None, int | None]]:
-    """List the name, rows and bytes of each unit that would expire.
+    """List the name, row count and size of each time range that would expire now.
 
-    A dataset that cannot be planned now is listed with the cause, because the run may be able to plan it.
+    A dataset that cannot be planned is listed with the error, because the real run may be able to plan it.
     """
     units: list[tuple[str, int | None, int | None]] = []
     for dataset in datasets:

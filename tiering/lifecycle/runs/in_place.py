@@ -1,4 +1,4 @@
-"""The steps of a run as plain calls in this process. The Prefect tasks wrap the same functions."""
+"""Carry out the steps of a run as plain function calls in this process. The Prefect tasks wrap the same functions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tiering.model.space import BudgetWait
 from tiering.stores.opening import Stores
 
 Reconcile = Callable[[Stores, datetime, str], Reconciled | None]
-"""A callback that reconciles the stores, or returns None if an operator must do it.
+"""A callback that runs `tiering reconcile` after a restore, or returns None if an operator must do that.
 
 It is passed in because this package may not import `tiering.recovery`.
 """
@@ -42,10 +42,12 @@ def prepare_dataset(
     forces_search: bool = False,
     reconcile: Reconcile | None = None,
 ) -> str:
-    """Create the dataset's supporting tables, and finish what a crashed run left incomplete. Return a warning, or "".
+    """Get a dataset ready for moves: create its supporting tables, and finish what a crashed run left. Return a warning
+    or "".
 
-    A collection is checked for conflicts once a day, or now with `checks_conflicts`. A large table without a B-tree on
-    its time is searched for due rows when planning/table_search.py says so, or now with `forces_search`.
+    A collection is checked for `_id` conflicts once a day, or now with `checks_conflicts`. A large table without a
+    B-tree index on its time column is scanned for old rows occasionally (see planning/table_search.py), or now with
+    `forces_search`.
     """
     dataset = lifecycle.require_dataset(stores, name)
     try:
@@ -71,7 +73,9 @@ def _install_and_resume(stores: Stores, dataset: Dataset, now: datetime, owner: 
 
 
 def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: int) -> tuple[list[MoveGroup], str]:
-    """Record the plan's moves that fit into the budgets. Return their groups, and the warning of an unusual expiry."""
+    """Record the planned moves that fit into the disk and WAL limits. Return them in groups, with any warning about an
+    expiry.
+    """
     # The imports take seconds. Later, several threads would wait for them while they hold leases.
     kind_of(lifecycle.require_dataset(stores, plan.dataset)).load_transitions()
     move_ids = begin_wave(stores, plan)
@@ -82,7 +86,9 @@ def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: i
 
 
 def take_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
-    """Read the results of one dataset's moves, and of the expiries that committed with them."""
+    """Read the results of a dataset's moves, and of the expiries in parent and child tables that committed with
+    them.
+    """
     from tiering.lifecycle.retention.expire import find_family_expiries  # imports Arrow
 
     return lifecycle.read_receipts(stores, [*move_ids, *find_family_expiries(stores, move_ids)])
@@ -90,12 +96,12 @@ def take_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
 
 @dataclass
 class InPlaceSteps:
-    """Runs the `RunSteps` in this process, without Prefect's retries. Only a TieringError lets the run continue.
+    """Carries out the steps of a run in this process, without Prefect. Any error but a TieringError stops the run.
 
     Attributes:
-        fan_out: how many groups of an owner's table move in parallel.
-        progress_bar: takes a title and a total, and yields a function that advances the bar.
-        conflict_warnings, expiry_warnings: collected for the caller to show.
+        fan_out: How many groups of moves run in parallel, for an application's existing table.
+        progress_bar: A context manager that takes a title and a total, and yields a function that advances the bar.
+        conflict_warnings, expiry_warnings: Warnings that are collected for the caller to show.
     """
 
     stores: Stores
@@ -110,7 +116,7 @@ class InPlaceSteps:
     expiry_warnings: list[str] = field(default_factory=list)
 
     def prepare(self, dataset: str) -> None:
-        """Run `prepare_dataset`, and collect its warning about conflicts."""
+        """Get a dataset ready for moves, and collect any warning about conflicting MongoDB documents."""
         warning = prepare_dataset(
             self.stores,
             dataset,
@@ -124,12 +130,12 @@ class InPlaceSteps:
             self.conflict_warnings.append(warning)
 
     def plan(self, dataset: str, transitions: Sequence[Transition], late_rows: LateRows) -> Plan:
-        """Plan a dataset."""
+        """Plan which of a dataset's time ranges are due for the given kinds of move."""
         definition = lifecycle.require_dataset(self.stores, dataset)
         return lifecycle.plan_dataset(self.stores, definition, self.now, transitions, late_rows, is_routine=True)
 
     def begin(self, plan: Plan) -> list[MoveGroup]:
-        """Record the plan's moves that fit into the budgets now, and return them in groups."""
+        """Record the planned moves that fit into the disk and WAL limits now, and return them in groups."""
         groups, warning = begin_groups(self.stores, plan, self.now, self.owner, self._lanes(plan.dataset))
         if warning:
             self.expiry_warnings.append(warning)
@@ -151,7 +157,7 @@ class InPlaceSteps:
         return record_wait(self.stores, plan)
 
     def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:
-        """Read the receipts."""
+        """Read the results of the given moves from Tiering's metadata tables."""
         return take_receipts(self.stores, move_ids)
 
     def track_progress(self, plan: Plan) -> AbstractContextManager[Callable[[int], None]]:

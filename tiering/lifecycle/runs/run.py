@@ -1,10 +1,10 @@
-"""Decide the order in which a run prepares, plans and moves datasets.
+"""The main loop of a run, which decides in which order datasets are prepared, planned and moved.
 
-The run handles one family (a parent table with its children) at a time. It prepares every member, and then plans and
-moves them in rounds, each of which covers some of the transitions.
+A run handles one *family* (a parent table with its child tables) at a time. It prepares every table of the family, and
+then plans and moves them in *rounds*, each of which covers some kinds of move.
 
-A backlog takes several passes through the rounds, oldest units first. A deployment's run makes one, and leaves the rest
-to another run, so that other flows get its worker in between.
+A large backlog is split into *passes* of limited size, oldest rows first. A run that a Prefect deployment started makes
+only one pass and leaves the rest to another run, so that other flows can use the worker in between.
 """
 
 from __future__ import annotations
@@ -29,39 +29,48 @@ UnitFilter = Callable[[Unit], bool]
 
 
 class RunSteps(Protocol):
-    """Carries out the steps of a run, and shows their results. It makes no decisions."""
+    """The interface through which a run does its I/O, either directly or as Prefect tasks. It makes no decisions."""
 
     def prepare(self, dataset: str) -> None:
         """Create the dataset's supporting tables, and finish what a crashed run left incomplete."""
 
     def plan(self, dataset: str, transitions: Sequence[Transition], late_rows: LateRows) -> Plan:
-        """Plan the moves that are due. Read-only."""
+        """Plan which of a dataset's time ranges are due for the given kinds of move, without changing anything."""
 
     def begin(self, plan: Plan) -> list[MoveGroup]:
-        """Record the plan's moves that fit into the budgets, and return them in groups."""
+        """Record the planned moves that fit into the disk and WAL limits, and return them in groups."""
 
     def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
         """Run all move steps for each group, and call `on_end` with the group's final state."""
 
     def defer(self, plan: Plan) -> BudgetWait:
-        """Leave moves that fit into no budget to a later run."""
+        """Record that the planned moves must wait for a later run, because they exceed the disk or WAL limit."""
 
     def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:
         """Read the results of the moves of one plan."""
 
     def track_progress(self, plan: Plan) -> AbstractContextManager[Callable[[int], None]]:
-        """Show progress while a plan is moved. The yielded function takes a number of units that have ended."""
+        """Show progress while a plan's moves run. The caller passes the number of newly ended moves to the yielded
+        function.
+        """
 
     def report_error(self, dataset: str, error: Exception) -> None:
-        """Show the error that stopped a family, or raise it to stop the run."""
+        """Report the error that stopped the moves of a table and its child tables, or raise it to stop the whole
+        run.
+        """
 
 
 class MoveRun:
-    """Runs the due moves of the units that `includes` accepts, and collects the results in `report`.
+    """Runs all due moves of some datasets, and collects the results in `report`.
 
-    `pass_bytes` is the policy's `sweep.run_budget`. With `hands_over`, the run makes only one pass through each family.
-    `expire_tenants` applies a dataset's `tenant_retention`. It is passed in because it depends on `delete`, a higher
-    layer than this package.
+    Args:
+        steps: Carries out each step, either directly or as a Prefect task.
+        includes: Selects the time ranges that may be moved.
+        dry_run: Whether to plan the moves without running them.
+        pass_bytes: How many bytes one pass may move before planning again. This is `sweep.run_budget` in the policy.
+        hands_over: Whether to make only one pass, and leave the remaining moves to another run.
+        expire_tenants: Applies a dataset's `tenant_retention`. It is passed in because it uses `delete`, which this
+            package may not import.
     """
 
     def __init__(
@@ -84,7 +93,11 @@ class MoveRun:
         self.report = RunReport(is_dry_run=dry_run)
 
     def run(self, datasets: Iterable[Dataset], transitions: Sequence[Transition]) -> RunReport:
-        """Run the transitions for the datasets, which must be whole families. A family that fails stops no other."""
+        """Run the due moves of the given kinds, and return the report.
+
+        `datasets` must include all their parent and child datasets. If one table and its children fail, the others
+        continue.
+        """
         roots = [dataset for dataset in datasets if not dataset.parent]
         for index, root in enumerate(roots):
             if root.name in self.report.problems:
@@ -106,7 +119,10 @@ class MoveRun:
         return self.report
 
     def run_family(self, members: Sequence[Dataset], rounds: Sequence[tuple[Transition, ...]]) -> None:
-        """Run the rounds for the members of one family, parents first. An error of one member stops them all."""
+        """Run the due moves of a table and its child tables, parents first. An error in one table stops them all.
+
+        Each entry of `rounds` lists kinds of move that are planned and run before the next entry.
+        """
         if self.report.is_dry_run:
             for member in members:
                 self._plan(member, sum(rounds, ()), LateRows.ASSUME_MERGED, self._includes)
@@ -131,7 +147,11 @@ class MoveRun:
         return unit.begin >= begin and self._includes(unit)
 
     def _run_round(self, members: Sequence[Dataset], transitions: Sequence[Transition], includes: UnitFilter) -> None:
-        """Move the due units, merging any late rows first. Merge only once, as late rows may never stop arriving."""
+        """Run the due moves of the given kinds, first merging any rows that were written after their time range was
+        moved.
+
+        Each range is merged only once, because such rows may never stop arriving.
+        """
         receipts = self._move_members(members, transitions, LateRows.MERGE_FIRST, includes)
         if set(transitions) <= set(LEAVING_HOT):
             # This ends, because a unit that keeps changing moves by rows (planning/whole_chunks.py).
@@ -147,9 +167,10 @@ class MoveRun:
     def _move_members(
         self, members: Sequence[Dataset], transitions: Sequence[Transition], late_rows: LateRows, includes: UnitFilter
     ) -> list[Receipt]:
-        """Plan and move a family's datasets one after the other, parents first.
+        """Plan and run the moves of a table and its child tables one after the other, parents first.
 
-        A child can be planned only after its parent has moved, because its rows leave the hot table with the parent's.
+        A child table can only be planned after its parent has moved, because its rows leave the hot tier with the
+        parent's.
         """
         receipts: list[Receipt] = []
         stopped_units: list[Unit] = []
@@ -179,9 +200,9 @@ class MoveRun:
         return plan
 
     def _move_plan(self, plan: Plan, budget: PassBudget) -> list[Receipt]:
-        """Execute a plan in waves, each consisting of the moves that fit into the budgets.
+        """Run a plan's moves in waves, each consisting of the moves that fit into the disk, WAL and run size limits.
 
-        A wave begins only after the previous wave has ended, when the remaining budget is known.
+        Each wave starts after the previous one has ended, when it is known how much space is left.
         """
         move_ids: list[int] = []
         with self._steps.track_progress(plan) as advance:
@@ -224,9 +245,9 @@ class MoveRun:
 
 
 def _without_stopped_units(moves: Sequence[Move], stopped_units: Sequence[Unit]) -> tuple[Move, ...]:
-    """Drop the moves of units whose parent or other relative did not move.
+    """Leave out the moves of time ranges whose parent or other related table did not move.
 
-    Moves out of the hot tier are kept, because their rows have already been taken together with their parent rows.
+    Moves out of the hot tier are kept, because those rows have already been taken together with their parent rows.
     """
     stopped_begins = {unit.begin for unit in stopped_units}
     return tuple(move for move in moves if move.transition in LEAVING_HOT or move.unit.begin not in stopped_begins)

@@ -1,4 +1,4 @@
-"""Check a dataset's tables and views, and keep them in step with the application's migrations (columns.py)."""
+"""Check and create a dataset's tables and views, and keep them up to date with the application's migrations."""
 
 from lazy_loader import attach_stub
 

@@ -1,19 +1,20 @@
-"""Schema evolution: detect changes to a hot table's columns, record them in the ledger and apply them to the copies.
+"""Schema evolution: detect changes to the columns of an application's table, and apply them to Tiering's own tables.
 
-A field id is never reused, so a lake file of any age can be read by field id,
-whatever its columns were called when it was written. plan/columns.py classifies the changes.
+Each column has an Iceberg field ID that is never reused, so a Parquet file of any age can be read, whatever its columns
+were called when it was written. plan/columns.py classifies the changes.
 
-`tiering.lake_column` records every column that a dataset has had, and matches it by `attnum`. In a restored or
-recreated table it matches by name, and stops if one is missing, which could be a rename or a drop.
+The table `tiering.lake_column` records every column that a dataset has had, and matches columns by `attnum`. A restored
+or recreated table is matched by name instead. If a name is missing, Tiering stops, because that could be a rename or a
+drop.
 
-Companion tables carry the ID in each column's comment, so a crash or swapped names need no special case, and
-`ALTER TABLE` never destroys tiered data.
+Tiering's own tables store the field ID in each column's comment. A crash or swapped names therefore need no special
+handling, and `ALTER TABLE` never destroys moved data.
 
 Rejected alternatives:
 
-- Using `attnum` as the field ID: restoring from a dump renumbers columns.
-- Comments on the hot table: those belong to the user.
-- Matching by name only: a rename would make the column null in every older file.
+- `attnum` cannot serve as the field ID, because restoring from a dump renumbers the columns.
+- Comments on the application's table belong to the user.
+- If columns were only matched by name, a rename would make the column NULL in every older file.
 """
 
 from __future__ import annotations
@@ -53,12 +54,12 @@ class ColumnLayout:
     """A dataset's columns, both as the hot table defines them now and as the moved rows store them.
 
     Attributes:
-        live: the hot table's current columns.
-        stored: the columns of the warm and cold copies: the live ones with their stored types, then the retired ones.
-        problems: type changes that the stored data cannot follow.
-        identifying: the names of the key, time and subject columns.
-        is_dropped: the table is gone, and `live` has its last recorded columns.
-        untyped: the columns of a dropped table whose types were dropped too. They are text now.
+        live: The hot table's current columns.
+        stored: The columns of the moved rows: the current columns with their stored types, and then the dropped ones.
+        problems: Descriptions of type changes that do not fit the moved rows.
+        identifying: The names of the key, time and person ID columns.
+        is_dropped: Whether the table was dropped. `live` then contains its last recorded columns.
+        untyped: The columns of a dropped table whose types were dropped too, and that are now text.
     """
 
     dataset: str
@@ -90,9 +91,11 @@ class ColumnLayout:
         return self.live
 
     def require_returnable(self) -> tuple[Column, ...]:
-        """Like `require_compatible`, but allow type changes of the key, time and subject columns.
+        """Return the hot columns, or raise IncompatibleColumns if moved rows could not be put back because of a type
+        change.
 
-        PostgreSQL casts those columns when the rows are moved back.
+        The key, time and person ID columns may have new types, because PostgreSQL casts them when the rows are put
+        back.
         """
         return self.live if all(c.name in self.identifying for c in self.retyped) else self.require_compatible()
 
@@ -102,11 +105,11 @@ def _identifying_names(dataset: Dataset) -> frozenset[str]:
 
 
 def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
-    """Read a dataset's columns without recording changes.
+    """Read a dataset's current and stored columns, without recording any changes.
 
     Raises:
-        NotFound: the hot table was renamed, or has never been installed.
-        SchemaMismatch: the hot table was recreated and lacks columns that the ledger knows.
+        NotFound: The hot table was renamed, or has never been installed.
+        SchemaMismatch: The hot table was recreated, and lacks columns that Tiering has recorded.
     """
     table_columns, source = _describe_hot_table(stores, dataset)
     if not table_columns:
@@ -120,7 +123,10 @@ def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
 
 
 def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> ColumnLayout:
-    """Read a dataset's columns and record changes. New columns get their field ids here. Raises as `read_layout`."""
+    """Read a dataset's columns, record any changes, and assign Iceberg field IDs to new columns.
+
+    The errors are those of `read_layout`.
+    """
     while True:
         if layout := _try_record_layout(stores, dataset, actor):
             return layout
@@ -251,10 +257,10 @@ def _trace_lineage(
 
 
 def _unproven_field_ids(stores: Stores, dataset: Dataset, lake_columns: Sequence[LakeColumn]) -> set[int]:
-    """Return the field ids of columns that a recovery of the hot database may have rolled back.
+    """Return the field IDs of the columns that a restore of the hot database may have removed.
 
-    A ledger in the same database was restored together with the table. Otherwise the sealed parent, which is in the
-    hot database, shows which columns survived.
+    If Tiering's metadata is in the same database, it was restored too, and there are none. Otherwise Tiering's
+    `_sealed` table in the hot database shows which columns survived.
     """
     if stores.is_one_database:
         return set()
@@ -291,7 +297,7 @@ def wanted_columns(columns: Sequence[Column]) -> list[WantedColumn]:
 
 
 def wanted_compressed_columns(columns: Sequence[Column], types: Mapping[str, str]) -> list[WantedColumn]:
-    """Like `wanted_columns`, for a table of compressed units. Decompression supplies the defaults there."""
+    """Convert stored columns to the target schema for the table of compressed rows, which needs no column defaults."""
     return [WantedColumn(c.field_id, c.name, types[c.name], is_nullable=False) for c in columns]
 
 
@@ -307,16 +313,20 @@ def warm_columns(connection: Connection, dataset: str) -> tuple[Column, ...]:
 
 
 def initial_defaults(columns: Sequence[Column]) -> dict[str, str | None]:
-    """Return name → initial default of the columns for which it is known."""
+    """Return, by column name, the value for rows that existed before the column was added. Unknown values are left
+    out.
+    """
     return {c.name: c.initial_default for c in columns if not c.unknown_until}
 
 
 def column_aligner(
     connection: Connection, parent: str, columns: Sequence[Column]
 ) -> Callable[[sql.Composable], sql.Composable]:
-    """Return a function that projects a relation of a companion table onto the given columns.
+    """Return a function that wraps a query on one of Tiering's tables, so that it yields the given column names and
+    types.
 
-    After the hot table changes, a companion keeps the old names and types until the next run, so match by field id.
+    After a migration, Tiering's tables keep the old names and types until the next run, so columns are matched by field
+    ID.
     """
     names_by_id = tagged_columns(connection, parent)
     types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, parent)}
@@ -342,10 +352,11 @@ def column_aligner(
 def recorded_fingerprint(
     file: IO[bytes], recorded: Fingerprint, columns: Sequence[Column]
 ) -> tuple[Fingerprint, tuple[Column, ...]]:
-    """Translate a lake file's recorded fingerprint to the current column names; also return the columns it covers.
+    """Translate a Parquet file's recorded checksum to the current column names, and return it with the columns it
+    covers.
 
-    Omits columns that are no longer known, and `real` columns widened to `double precision`, whose hashes differ.
-    Rewinds the file.
+    Columns that are no longer known are left out. So are `real` columns that were widened to `double precision`,
+    because their hashes differ. The file is rewound.
     """
     import pyarrow as pa  # a run with nothing due does not need it
 

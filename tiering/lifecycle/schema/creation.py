@@ -54,15 +54,17 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
 
 
 def has_file_datasets(policies: Policies) -> bool:
-    """Return whether the policy tiers objects of the files bucket."""
+    """Return whether the policy file contains a dataset of plain files on S3, rather than only tables and
+    collections.
+    """
     return any(dataset.form is Form.FILES for dataset in policies.datasets)
 
 
 def require_own_stores(stores: Stores) -> None:
-    """Check that the database owns the reachable stores that the policy uses, and claim those without an owner.
+    """Check that the reachable buckets and MongoDB servers belong to this database, and claim those without an owner.
 
     Raises:
-        NotOwner: the database is a copy, or a store belongs to another installation.
+        NotOwner: The database is a copy, or a bucket or server belongs to another installation.
     """
     has_files = has_file_datasets(stores.policies)
     stores.ownership.require("install", [name for name in stores.ownership.holders if has_files or name != FILES])
@@ -90,17 +92,17 @@ def create_hot_tables(stores: Stores) -> None:
 
 
 def locked_datasets(policies: Policies) -> list[str]:
-    """List the datasets that need Object Lock on the lake's bucket."""
+    """List the datasets whose Parquet files need S3 Object Lock."""
     return [dataset.name for dataset in policies.datasets if dataset.lock and dataset.is_tiered and dataset.has_rows]
 
 
 def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
-    """Create the lake's bucket and the files bucket if they are missing. A failure is only logged.
+    """Create the buckets for the cold tier and for application files if they are missing. A failure is only logged.
 
-    Both are versioned, and the lake's has Object Lock if a dataset needs it. An existing one gets it only with
-    `enables_lock`, because that cannot be undone; a failure to enable it is raised.
+    Both buckets are versioned, and the cold tier's has Object Lock if a dataset needs it. An existing bucket only gets
+    Object Lock with `enables_lock`, because that cannot be undone. A failure to enable it is raised.
 
-    A missing bucket for which the ledger has units is not created, because an empty one would hide the loss.
+    A missing bucket that should contain moved data is not created, because an empty bucket would hide the loss.
     """
     locked_names = locked_datasets(stores.policies)
     for bucket, is_lake in ((stores.objects, True), (stores.files, False)):

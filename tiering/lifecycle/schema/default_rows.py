@@ -1,4 +1,4 @@
-"""Fill in the default values of columns that were added after a lake file was written (see defaults.py)."""
+"""Fill in the default values of columns that were added after a Parquet file was written (see defaults.py)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tiering.stores.postgres.connection import typed_literal
 
 
 def default_row(stores: Stores, columns: Sequence[Column]) -> pa.Table:
-    """Return one row of the columns' initial defaults, as a lake file would hold it."""
+    """Return a one-row Arrow table with the value that each column has in rows from before the column was added."""
     schema = arrow_schema(columns)
     if all(column.initial_default is None for column in columns):
         return pa.Table.from_arrays([pa.nulls(1, field.type) for field in schema], schema=schema)
@@ -38,12 +38,14 @@ def default_row(stores: Stores, columns: Sequence[Column]) -> pa.Table:
 
 
 def exact_defaults(row: pa.Table) -> dict[str, str]:
-    """Return the defaults in a `default_row` that fit only the `_exact` text column, such as infinite timestamps."""
+    """Return the default values in `row` that Parquet types cannot represent, such as infinite timestamps, as text by
+    column.
+    """
     return dict(json.loads(row[EXACT_COLUMN][0].as_py() or "{}"))
 
 
 def with_defaults(batches: Iterable[pa.RecordBatch], row: pa.Table) -> Iterator[pa.RecordBatch]:
-    """Give each batch the columns of a `default_row` that it lacks."""
+    """Add the missing columns to each Arrow batch, filled with the default values in the one-row table `row`."""
     for batch in batches:
         arrays = {name: batch.column(name) for name in batch.schema.names}
         if exact_values := {name: text for name, text in exact_defaults(row).items() if name not in arrays}:

@@ -1,19 +1,17 @@
-"""Determine initial defaults: the value that a moved row has in a column that was added after its move.
+"""Determine which value a moved row has in a column that was added after the row was moved (the *initial default*).
 
-The ledger records each with its column. Warm tables get it as the column's default. Lake files are not rewritten:
-whoever reads one that lacks the column fills it in.
+Tiering records this value with the column. Warm tables get it as the column's default. Parquet files are not rewritten,
+so whoever reads a file that lacks the column fills the value in.
 
-The ledger records `pg_attribute.attmissingval`, the value that the existing rows received, which is right also for
-`now()` and after `SET DEFAULT`. If there is none, nothing is guessed.
-
-A nullable column whose default is dropped, and whose table is rewritten, before any run sees it, looks like one without
-a default.
+The value comes from `pg_attribute.attmissingval`, which is what the existing rows received. That is correct even for
+`now()` and after `SET DEFAULT`. If there is no such value, nothing is guessed. If a nullable column's default is
+dropped and its table is rewritten before any run sees the column, it appears to have had no default.
 
 Rejected alternatives:
 
-- Iceberg's `initial-default`: it belongs to format version 3, and Iceberg's Java library rejects it
-  (https://github.com/apache/iceberg/pull/11434) in a new schema of a version 2 table. Not every engine reads version 3.
-- An error for unknown values: adding a serial column would stop every `SELECT *` over history.
+- Iceberg's `initial-default` needs format version 3, which not every engine reads. Iceberg's Java library rejects it in
+  a new schema of a version 2 table (https://github.com/apache/iceberg/pull/11434).
+- If unknown values were an error, adding a serial column would break every `SELECT *` over moved rows.
 """
 
 from __future__ import annotations
@@ -50,10 +48,10 @@ UNKNOWN_REMEDY = describe_filling()
 def resolve_initial_defaults(
     stores: Stores, dataset: Dataset, columns: Sequence[LakeColumn], known_columns: Sequence[LakeColumn]
 ) -> tuple[LakeColumn, ...]:
-    """Determine the value that older rows have in each column for which it is not recorded yet.
+    """Determine the value that older rows have in each column for which this is not recorded yet.
 
-    This concerns new columns, and columns from a ledger before version 3. The latter have been NULL in the warm tables
-    since they were added, so even a known value corrects only some rows.
+    This concerns new columns, and columns recorded before version 3 of Tiering's metadata tables. The latter have been
+    NULL in the warm tables since they were added, so even a known value only corrects some rows.
     """
     pending_columns = [column for column in columns if column.is_live and not column.is_examined]
     if not pending_columns:

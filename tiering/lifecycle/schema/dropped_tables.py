@@ -1,7 +1,8 @@
-"""Notice that the table of an installed dataset was dropped. Read-only.
+"""Detect that the application has dropped a table whose rows Tiering has moved. This module only reads.
 
-Nothing is recorded or destroyed, because the table may be about to be restored from a dump. Its family stops moving,
-and its moved rows keep the columns that the ledger has. maintenance/discard.py deletes them on request.
+Nothing is recorded or deleted, because the table may be about to be restored from a dump. Moves stop for the table and
+its parent and child tables, and the moved rows keep their last recorded columns. maintenance/discard.py deletes those
+rows on request.
 """
 
 from __future__ import annotations
@@ -76,7 +77,9 @@ def _was_dropped(stores: Stores, dataset: Dataset) -> bool:
 
 
 def find_lost_columns(hot: Connection, dataset: Dataset, field_ids: Collection[int]) -> set[int]:
-    """Return the field ids whose columns were dropped, with their types, from a companion table that has rows."""
+    """Return the field IDs of the columns that Tiering's own tables lost, with their values, when their type was
+    dropped.
+    """
     name = dataset.name
     tables = [partitions.sealed_parent(name), partitions.warm_parent(name), partitions.compressed_parent(name)]
     if dataset.parent:
@@ -89,7 +92,7 @@ def find_lost_columns(hot: Connection, dataset: Dataset, field_ids: Collection[i
 
 
 def describe_drop(dataset: Dataset) -> tuple[str, str]:
-    """Return the cause and the remedy for a dropped table."""
+    """Return the error message and the advice for a dataset whose table was dropped."""
     names = ", ".join(member.name for member in dataset.family)
     cause = f"{dataset.hot_table} was dropped, so queries of {names} find only the rows that had moved"
     return (
@@ -102,13 +105,13 @@ def describe_drop(dataset: Dataset) -> tuple[str, str]:
 
 
 def require_no_drop(stores: Stores, dataset: Dataset, operation: str) -> None:
-    """Raise NotFound if a table of the dataset's family was dropped."""
+    """Raise NotFound if the dataset's table, or one of its parent or child tables, was dropped."""
     if dropped := find_dropped_relative(stores, dataset):
         raise errors.NotFound(operation, dataset.name, *describe_drop(dropped))
 
 
 def require_table_for_return(hot: Connection, dataset: Dataset) -> None:
-    """Raise NotFound if rows that wait in the trash or in a sealed table have no table to return to."""
+    """Raise NotFound if rows cannot be put back because the application's table does not exist."""
     if not partitions.relation_exists(hot, dataset.hot_table):
         hint = f"Restore or create the table first. {DROPPED_TABLE_GUIDE}"
         raise errors.NotFound("return rows of", dataset.name, f"{dataset.hot_table} does not exist", hint)

@@ -1,6 +1,6 @@
-"""The requirements for a hot table, checked before anything is created or moved.
+"""Check that an application's table is suitable for tiering, before anything is created or moved.
 
-An unsuitable table is rejected here, with a remedy, rather than after its first unit has been sealed.
+An unsuitable table is rejected here, with advice, instead of failing in the middle of its first move.
 """
 
 from __future__ import annotations

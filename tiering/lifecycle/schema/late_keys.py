@@ -1,9 +1,9 @@
-"""Build the SQL with which the live views hide a moved row `w` that a newer hot row with its key replaces.
+"""Build the SQL with which the `live` views hide a moved row (alias `w`) when the hot table has a newer row with its
+key.
 
-This must work even if row-level security hides the newer row from the reader.
-
-A function lists the keys with its owner's privileges, and PostgreSQL hashes them once per query. It is in a schema on
-which the view's readers need no USAGE, so they cannot call it themselves.
+This must work even if row-level security hides the newer row from the reader. A SECURITY DEFINER function therefore
+lists the keys, and PostgreSQL hashes them once per query. The function is in a schema on which the view's readers need
+no USAGE, so they cannot call it themselves.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ from tiering.stores.postgres.times import newest_value_query
 
 
 def may_hide_late_rows(helpers: ViewFunctions, security: RowSecurity) -> bool:
-    """Return whether row-level security on a user's table, or on its parents, may hide late rows from the view."""
+    """Return whether row-level security on the application's table or its parents may hide newer rows from the `live`
+    view.
+    """
     dataset = helpers.dataset
     is_secured = security.is_enabled
     if not dataset.table or dataset.append_only:
@@ -87,9 +89,10 @@ def replaced_cold_keys(
 
 
 def _late_relation(helpers: ViewFunctions, security: RowSecurity) -> sql.Composable:
-    """Return the relation from which to read the keys of late rows.
+    """Return the table from which to read the keys of rows that were written after their time range was moved.
 
-    If row-level security applies even to the table's owner, the late partition is read directly, where it does not.
+    If row-level security applies even to the table's owner, the default partition is read directly, where it does not
+    apply.
     """
     dataset = helpers.dataset
     if dataset.parent or (dataset.table and not security.binds_owner):
@@ -98,7 +101,9 @@ def _late_relation(helpers: ViewFunctions, security: RowSecurity) -> sql.Composa
 
 
 def _as_time(dataset: Dataset, columns: Sequence[Column], bound: str) -> sql.Composable:
-    """Convert a unit's bound in the ledger to the type of the time column."""
+    """Return SQL that converts the boundary of a time range from timestamptz to the type of the dataset's time
+    column.
+    """
     pg_type = next(column.pg_type for column in columns if column.name == dataset.time_column)
     return sql.SQL(f"{time_axis(dataset).bound_sql(bound)}::{pg_type}")
 

@@ -1,9 +1,8 @@
 """Install and maintain the triggers that check SQL writes to time ranges that were already moved.
 
-See docs/runbooks/late-rows.md.
-
-The triggers are in sql/late_writes.sql, and stores/postgres/late_guard.py keeps their records. A seal records its own
-unit. This module adds the units that moved in another way: under an earlier release, or in a reconciliation.
+The triggers are in sql/late_writes.sql, and stores/postgres/late_guard.py keeps their list of moved ranges. A move
+normally adds its own range to that list. This module adds ranges that an older release moved, or that `tiering
+reconcile` found. See docs/runbooks/late-rows.md.
 """
 
 from __future__ import annotations
@@ -20,7 +19,10 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lo
 
 
 def install_guard(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
-    """Create or update a dataset's triggers. Call it once the sealed and warm tables have the hot table's columns."""
+    """Create or update the triggers that check writes to a table's already moved time ranges.
+
+    Call this after Tiering's own tables have been given the hot table's current columns.
+    """
     moved_ranges = _read_moved_ranges(stores, dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, Lock.INSTALL)
@@ -29,9 +31,9 @@ def install_guard(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -
 
 
 def guard_ledger_units(stores: Stores, dataset: Dataset, *, has_unseen_rows: bool) -> None:
-    """Register the ledger's units with the late-write triggers after a reconciliation.
+    """After a restore, tell the triggers that check writes to moved time ranges which ranges have been moved.
 
-    These units may contain rows that the restored hot database has never seen.
+    These ranges may contain rows that the restored hot database has never seen.
     """
     moved_ranges = _read_moved_ranges(stores, dataset)
     with stores.hot.transaction("reconcile", dataset.name) as connection:
@@ -42,7 +44,7 @@ def guard_ledger_units(stores: Stores, dataset: Dataset, *, has_unseen_rows: boo
 
 
 def unguard_emptied_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
-    """Unregister a unit that is no longer in the ledger from the late-write triggers, unless it is moving again."""
+    """Stop checking writes to a time range that no longer has moved rows, unless a new move of that range has begun."""
     with stores.warm.transaction("unguard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # Moves stay blocked until the guard's record is removed, or this could remove the record of a new seal.
         if block_moves(connection, unit, "unguard"):

@@ -1,9 +1,10 @@
-"""Row-level security in the live views: the hot table's policies as a condition on the rows of every tier.
+"""Apply the hot table's row-level security policies to the rows of every tier in the `live` views.
 
-A view reads with its owner's privileges, and compressed units have no rows to which PostgreSQL could apply a policy. So
-the view contains the policies, and checks for each query that they are still the hot table's (decision 42).
+A view reads with its owner's privileges, and PostgreSQL cannot apply a policy to compressed rows. Each view therefore
+contains a copy of the policies, and checks on every query that they still match the hot table's (decision 42).
 
-A policy that reads a tiered table would miss its moved rows, so the view refuses the roles to which it applies.
+A policy that reads a tiered table would miss that table's moved rows, so the view rejects the roles to which such a
+policy applies.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ POLICY_REMEDY = (
 class ViewFunctions:
     """Collects and creates the SQL helper functions through which a view reads with different privileges.
 
-    Each function's name contains a hash of its definition.
+    The name of each function contains a hash of its definition.
     """
 
     connection: Connection
@@ -49,13 +50,13 @@ class ViewFunctions:
         return identifier(name)
 
     def create(self) -> None:
-        """Create the functions that were added."""
+        """Create the SQL functions that were registered with `add`, and let every role execute them."""
         for name, definition in self.definitions.items():
             execute_format(self.connection, "CREATE OR REPLACE FUNCTION {} {}", name, definition)
             execute_format(self.connection, "GRANT EXECUTE ON FUNCTION {} TO PUBLIC", name)
 
     def drop_outdated(self) -> None:
-        """Drop the functions of the view's earlier definitions."""
+        """Drop the SQL helper functions that only earlier versions of the view used."""
         listing = """SELECT nspname || '.' || proname FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
                      WHERE nspname IN ('live', 'warm', 'tiering_cold') AND proname ~ %s"""
         for (name,) in fetch(self.connection, listing, (f"^{self.dataset.name}_rls_[0-9a-f]{{8}}$",)):
@@ -69,10 +70,11 @@ def column_definitions(columns: Sequence[Column]) -> sql.Composed:
 
 
 def hot_rows_query(helpers: ViewFunctions, columns: Sequence[Column], *, as_reader: bool) -> sql.Composable:
-    """Return the SELECT of the hot table. With `as_reader`, it calls a function that the planner inlines.
+    """Return the SELECT with which a view reads the hot table. With `as_reader`, it goes through an inlinable SQL
+    function.
 
-    The function runs as the reader, which is necessary if policies limit the view's owner. And it has no dependencies,
-    whereas a view of the owner's table would make their DROP COLUMN and ALTER COLUMN … TYPE fail.
+    That function runs with the reader's privileges, which is necessary if row-level security restricts the view's
+    owner. It also creates no dependency on the table, so the application can still drop columns or change their types.
     """
     select_list = column_list([column.name for column in columns])
     select = sql.SQL("SELECT {} FROM {}").format(select_list, hot_relation(helpers.connection, helpers.dataset))
@@ -97,7 +99,7 @@ def hot_regclass(dataset: Dataset) -> sql.Composable:
 
 
 def privilege_condition(dataset: Dataset) -> sql.Composable:
-    """Return the condition that raises unless the current role may read the hot table."""
+    """Return a SQL condition that raises an error unless the current role may read the hot table."""
     # The first call runs when the query is planned. The second runs each time, because another role may reuse a plan.
     table = sql.Literal(partitions.regclass(dataset.hot_table))
     return sql.SQL("live.check_privilege({0}) AND live.check_privilege((SELECT {0}::text))").format(table)
@@ -106,7 +108,9 @@ def privilege_condition(dataset: Dataset) -> sql.Composable:
 def find_refused_policies(
     stores: Stores, connection: Connection, dataset: Dataset, security: RowSecurity
 ) -> dict[RowSecurityPolicy, str]:
-    """Return the policies that the views cannot apply, each with the cause."""
+    """Return the row-level security policies that the views cannot apply because they read a tiered table, with
+    messages.
+    """
     tables = [d.hot_table for d in stores.policies.datasets if d.is_tiered_table]
     causes = {}
     for policy in security.policies:
@@ -116,10 +120,11 @@ def find_refused_policies(
 
 
 def require_applicable_policies(stores: Stores, datasets: Sequence[Dataset]) -> None:
-    """Raise SchemaMismatch if a new history view would refuse some of the roles that may read its table.
+    """Raise SchemaMismatch if a new history view would reject some roles, because it cannot apply their row-level
+    security.
 
-    For an existing view, `install_dataset` only warns. An erasure or `untier` must work in spite of such a policy, and
-    containers start the workers and archivers only after `tiering install` has succeeded.
+    For an existing view, `install_dataset` only warns. Erasures and `tiering untier` must work despite such a policy,
+    and containers only start the workers and archivers after `tiering install` has succeeded.
     """
     causes: list[str] = []
     for dataset in datasets:
@@ -136,7 +141,9 @@ def require_applicable_policies(stores: Stores, datasets: Sequence[Dataset]) -> 
 def policy_checks(
     dataset: Dataset, security: RowSecurity, refused: Mapping[RowSecurityPolicy, str]
 ) -> list[sql.Composable]:
-    """Return the conditions that raise if the view's policies are outdated, or cannot serve the current role."""
+    """Return SQL conditions that fail a query if the view's row-level security is outdated or unusable for the current
+    role.
+    """
     table = hot_regclass(dataset)
     checks: list[sql.Composable] = [
         sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
@@ -150,7 +157,9 @@ def policy_checks(
 def visibility_condition(
     helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column], refused: Mapping[RowSecurityPolicy, str]
 ) -> sql.Composable:
-    """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
+    """Return a SQL condition that applies the hot table's row-level security. The rows must have the table's name as
+    their alias.
+    """
     if not security.is_enabled:
         return sql.SQL("true")
     # As in PostgreSQL, a row must pass at least one permissive policy and every restrictive one.

@@ -1,13 +1,14 @@
-"""The view `live.<dataset>` and the function `live.<dataset>_within`, which show a database's hot and warm rows.
+"""Create the view `live.<dataset>` and the function `live.<dataset>_within`, which return hot and warm rows together.
 
-Each row appears once, even during a move: a row in the late partition or in a sealed late generation takes precedence
-over an older one with its key. `_within(begin, end)` also skips the compressed units that start outside the range.
+Each row appears once, even during a move, because a newly written row hides an older one with the same key. The
+function `_within(begin, end)` also skips compressed data that starts outside the period.
 
-With `cold_rows: error`, both include a marker table, which has no rows and raises an error when it is scanned. It has
-a partition for each cold range, so partition pruning spares the other queries (decision 42).
+With `cold_rows: error`, both include a *marker table*, which is empty and raises an error when it is scanned. It has a
+partition for each time range on S3, so partition pruning spares queries that do not reach those ranges (decision 42).
 
-With `cold_rows: read`, the view has the cold table instead, and a history view has the same rows under the table's
-name. The function keeps the marker table, because it runs as its caller, who has no login to the lake service.
+With `cold_rows: read`, the view reads the rows on S3 instead, and a *history view* returns the same rows under the
+table's name. The function keeps the marker table, because it runs as its caller, who cannot log in to the service that
+reads S3.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class _ViewDefinition:
 def create_view(
     stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, *, in_warm: bool
 ) -> None:
-    """Create or update the view and its function, in the warm database or else in a separate hot one."""
+    """Create or update the view `live.<dataset>` and its `_within` function, in the warm or a separate hot database."""
     if layout.problems:
         # The hot and warm types are incompatible. Keep the existing view until that is fixed.
         log.warning("The view of %s was not updated: %s", dataset.name, "; ".join(layout.problems))
@@ -150,16 +151,17 @@ def _replace_views(stores: Stores, connection: Connection, dataset: Dataset, vie
 
 
 def release_tables(connection: Connection, dataset: Dataset) -> None:
-    """Replace a dataset's views with stubs that depend on no table, so that the tables can be altered or dropped.
+    """Replace a dataset's views with placeholders that depend on no table, so that the tables can be altered or
+    dropped.
 
-    The stubs keep the grants, and raise an error until `create_view` runs again.
+    The placeholders keep the grants, and raise an error until `create_view` runs again.
     """
     hint = f"Run `tiering install`. If a column has a new type, also run `tiering convert {dataset.name}`."
     _disable_views(connection, dataset, "is out of date", hint, keeps_types=True)
 
 
 def close_views(connection: Connection, dataset: Dataset) -> None:
-    """Disable the views like `release_tables`, because the hot table was dropped or replaced.
+    """Make a dataset's views raise an error, because the hot table was dropped or replaced.
 
     It is then unknown which table the moved rows belong to.
     """
@@ -169,7 +171,7 @@ def close_views(connection: Connection, dataset: Dataset) -> None:
 
 
 def suspend_view(connection: Connection, dataset: Dataset) -> None:
-    """Disable the views like `release_tables`, and remove their dependencies on types too, for a migration."""
+    """Make a dataset's views raise an error during a migration, and remove their dependencies on tables and types."""
     _disable_views(connection, dataset, "cannot be read during a migration", END_HINT, keeps_types=False)
     execute_format(connection, "DROP FUNCTION IF EXISTS {}", f"live.{dataset.name}_within")
     ViewFunctions(connection, dataset).drop_outdated()
@@ -192,12 +194,12 @@ def _disable_views(connection: Connection, dataset: Dataset, cause: str, hint: s
 def is_view_current(
     stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, *, in_warm: bool
 ) -> bool:
-    """Return whether `create_view` would leave the view as it is. Read-only."""
+    """Return whether the view `live.<dataset>` is up to date, without changing it."""
     return _is_installed(connection, dataset, _define_view(stores, connection, dataset, layout.live, in_warm))
 
 
 def describe_omitted_rows(dataset: Dataset, *, is_one_database: bool) -> str:
-    """Say which rows a dataset's view leaves out."""
+    """Return a phrase that says which rows the view `live.<dataset>` leaves out, and whether queries then fail."""
     if dataset.cold_rows is ColdRows.READ:
         return "also reads the cold rows, through the lake service"
     rows = "cold rows that are not rehydrated" if is_one_database else "the rows of the other database and cold rows"
@@ -275,7 +277,9 @@ def _define_view(
 def _current_condition(
     stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], has_hot: bool
 ) -> sql.Composable:
-    """Return the condition that raises for an outdated snapshot or view, or a wrong setting."""
+    """Return a SQL condition that fails a query on a view if the snapshot or the view is outdated, or a setting is
+    wrong.
+    """
     return sql.SQL("(live.is_snapshot_latest() OR live.check_snapshot({}, {})) AND {} AND {} AND {}").format(
         hot_regclass(dataset) if has_hot else sql.NULL,
         sql.Literal(dataset.name),
@@ -312,7 +316,9 @@ def _add_hot_rows(
     *,
     has_ledger: bool,
 ) -> list[sql.Composable]:
-    """Return the SELECTs of the hot, waiting and warm rows, each without the rows that an earlier one replaces."""
+    """Return the SELECTs for a view's hot rows, rows being moved, and warm rows. Each hides rows that have a newer
+    version.
+    """
     dataset = helpers.dataset
     parts = [hot_rows]
     same_key = columns_equal("o", dataset.key, "w")
@@ -349,9 +355,9 @@ def _select_with_warning(dataset: Dataset, column: Column) -> sql.Composable:
 
 
 def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: bool, within: bool) -> sql.Composed:
-    """Return a SELECT from the empty marker table, which fails a query that reaches rows the view lacks.
+    """Return a SELECT from an empty table that raises an error when a query reaches rows that the view cannot return.
 
-    The error comes from the TABLESAMPLE argument, which a scan evaluates before any row or filter.
+    The error comes from the TABLESAMPLE argument, which PostgreSQL evaluates before any row or filter.
     """
     name = dataset.name
     axis = time_axis(dataset)

@@ -41,12 +41,12 @@ _FIELD_TYPES = (
 
 
 class SubjectEffect(Enum):
-    """What a problem means for an erasure."""
+    """How a problem with a dataset's person ID column affects an erasure, for example by preventing it."""
 
     REFUSED = auto()
     INCOMPLETE = auto()
     DOUBTFUL = auto()
-    """The dataset is searched, but its `subject` setting may be wrong."""
+    """The erasure searches the dataset, but its `subject` setting may name the wrong field."""
     ABSENT = auto()
     """The dataset was never installed, and so contains no rows."""
 
@@ -99,7 +99,7 @@ class SubjectSurvey:
         return [column for column in self.columns if column.dataset.name == dataset.name]
 
     def report(self, dataset: Dataset, effect: SubjectEffect, cause: str, remedy: str) -> None:
-        """Add a problem."""
+        """Record a problem that affects the search for a person's rows in a dataset."""
         self.problems.append(SubjectProblem(dataset.name, effect, cause, remedy))
 
     def require_searchable(self) -> None:
@@ -110,7 +110,10 @@ class SubjectSurvey:
 
 
 def survey_subjects(stores: Stores, datasets: Iterable[Dataset] | None = None) -> SubjectSurvey:
-    """Inspect the subjects of some datasets, or of all. Read-only, and reads no table or collection in full."""
+    """Check whether an erasure can search the person ID column (`subject`) of the given datasets, or of all datasets.
+
+    This only reads, and never scans a whole table or collection.
+    """
     survey = SubjectSurvey()
     for dataset in stores.policies.datasets if datasets is None else datasets:
         if not dataset.subject:
@@ -124,7 +127,7 @@ def survey_subjects(stores: Stores, datasets: Iterable[Dataset] | None = None) -
 
 
 def list_moved_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
-    """List a dataset's warm and cold units; none before the first installation."""
+    """List a dataset's time ranges in the warm and cold tiers. The list is empty before the first installation."""
     with suppress(errors.NotFound):
         return [r for r in stores.ledger.units(dataset.name, fingerprints=False) if r.tier in (Tier.WARM, Tier.COLD)]
     return []
@@ -249,7 +252,9 @@ def _describe_link(stores: Stores, child: Dataset, parent: Dataset, layout: Colu
 
 
 def _find_stale_values(stores: Stores, layout: ColumnLayout, subject: SubjectColumn) -> tuple[str, str] | None:
-    """Return the cause and the remedy, if a migration has given the subject values that the moved rows lack."""
+    """Return a message and advice if a migration changed the person ID column, but not in the moved rows. Otherwise
+    None.
+    """
     dataset = subject.dataset
     begins = [record.unit.begin for record in list_moved_units(stores, dataset)] if dataset.is_tiered else []
     if not begins:
@@ -285,7 +290,9 @@ def _survey_collection(stores: Stores, dataset: Dataset, survey: SubjectSurvey) 
 
 
 def _inspect_hot_documents(stores: Stores, dataset: Dataset, survey: SubjectSurvey) -> str:
-    """Check a sample of the subject's values, and return the collection's collation."""
+    """Check that a sample of a collection's person IDs has types that an erasure can compare, and return the
+    collation.
+    """
     # Deferred, because they load MongoDB's driver.
     from tiering.stores.bson.subjects import identify_value, values_at
     from tiering.stores.mongo.subjects import sample_field

@@ -1,7 +1,8 @@
-"""The three layouts of a hot table: partitions that Tiering manages, the owner's partitions, and ordinary rows.
+"""The three layouts that a hot table can have: partitioned by Tiering, partitioned by the application, or
+unpartitioned.
 
-A layout defines its table's requirements, companion tables and locks. tables/seal.py implements how a unit leaves each
-layout.
+Each layout defines the table's requirements, Tiering's helper tables for it, and the locks to take. tables/seal.py
+implements how rows are taken out of each layout.
 """
 
 from __future__ import annotations
@@ -40,24 +41,27 @@ from tiering.stores.postgres.rows.obstacles import find_key_obstacles
 from tiering.stores.postgres.rows.sealed import create_companions
 
 TableProblem = tuple[str, str]
-"""A cause and its remedy."""
+"""A reason why a table cannot be tiered, as a pair of a message and advice on how to fix it."""
 
 COUNTED_MAX = 20_000
-"""The most rows that a report counts exactly. Larger tables get PostgreSQL's estimate."""
+"""The number of rows up to which a report counts a partition exactly. Larger partitions get PostgreSQL's estimate."""
 
 AT_ONCE_BYTES_MAX = 256 << 10
 """The largest default partition whose rows are moved in one statement, unseen by triggers and subscribers."""
 
 
 def table_layout_of(connection: Connection, dataset: Dataset) -> TableLayout:
-    """Choose the layout of a dataset's table. It is not cached, because the owner may partition the table any time."""
+    """Detect whether a table is partitioned by Tiering, by the application, or not at all, and return that layout.
+
+    The result is not cached, because the application may partition the table at any time.
+    """
     if moves_by_rows(connection, dataset):
         return OrdinaryRows(dataset)
     return OwnerPartitions(dataset) if dataset.table else ManagedPartitions(dataset)
 
 
 def read_table_layout(stores: Stores, dataset: Dataset) -> TableLayout:
-    """Like `table_layout_of`, in a transaction of its own if the catalog is needed."""
+    """Detect how a dataset's table is partitioned, opening a transaction in the hot database if necessary."""
     if not dataset.table:
         return ManagedPartitions(dataset)
     with stores.hot.transaction("inspect", dataset.table) as connection:
@@ -68,13 +72,15 @@ def read_table_layout(stores: Stores, dataset: Dataset) -> TableLayout:
 class TableLayout:
     """The checks, helper tables and locks that depend on how a hot table is partitioned.
 
-    The defaults suit a table with one partition per unit.
+    The default implementations suit a table with one partition per time range.
     """
 
     dataset: Dataset
 
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
-        """Yield why the table does not fit its dataset, including `time_problems`, the most basic first."""
+        """Yield the reasons why the table does not match its policy, including `time_problems`, starting with the most
+        basic.
+        """
         parent = partitions.hot_parent(self.dataset)
         late = partitions.late_partition(connection, self.dataset)
         if partitions.partition_column(connection, parent) != self.dataset.time_column:
@@ -87,11 +93,15 @@ class TableLayout:
             yield f"{parent} has a default partition named {default}, but Tiering expects the name {late}", remedy
 
     def find_obstacles(self, connection: Connection) -> list[Obstacle]:
-        """List the obstacles that affect all moves of the table. The cost hardly depends on the number of units."""
+        """List what makes it unsafe to move any rows of this table. The cost hardly depends on the number of
+        partitions.
+        """
         return inventory.find_table_obstacles(connection, self.dataset, TablePart.PARENT)
 
     def find_batch_obstacles(self, connection: Connection) -> list[Obstacle]:
-        """List the obstacles to moving rows in batches, for example out of a user's default partition."""
+        """List what makes it unsafe to delete rows from this table in batches in order to move them, such as a DELETE
+        trigger.
+        """
         obstacles = inventory.find_table_obstacles(connection, self.dataset, TablePart.ROWS)
         return [*obstacles, *find_key_obstacles(connection, self.dataset)]
 
@@ -101,14 +111,16 @@ class TableLayout:
         return [*obstacles, *_unbounded_partitions(connection, self.dataset)]
 
     def take_inventory(self, connection: Connection) -> list[Obstacle]:
-        """List all obstacles for a report: those of the table, those of its partitions, and jobs that remove rows."""
+        """List everything that hinders moving this table's rows or partitions, including other jobs that remove rows,
+        for a report.
+        """
         obstacles = [*self.find_obstacles(connection), *self.find_stuck_partitions(connection)]
         for cause, remedy in owner_partitions.conflicting_jobs(connection, self.dataset.hot_table):
             obstacles.append(Obstacle(cause, remedy, is_blocking=False))
         return obstacles
 
     def explain_unmovable(self, connection: Connection) -> tuple[Reason, ...]:
-        """Return a plan's reasons for rows that never move."""
+        """Return the reasons why some or all rows of this table can never be moved, for display in a plan."""
         reasons = []
         for obstacle in self.take_inventory(connection):
             if obstacle.partition:
@@ -129,17 +141,19 @@ class TableLayout:
         late_writes.install_guard(stores, self.dataset, columns)
 
     def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
-        """Register the units of a reconciled ledger with the late-write triggers."""
+        """After a restore, tell the triggers that check writes to moved time ranges which ranges have been moved."""
         late_writes.guard_ledger_units(stores, self.dataset, has_unseen_rows=has_unseen_rows)
 
     def block_seals(self, connection: Connection) -> None:
-        """Keep rows from leaving the hot table, or its late partition, until the transaction ends."""
+        """Keep moves from taking rows out of the hot table until the transaction ends."""
         parents = [self.dataset.hot_table, partitions.sealed_parent(self.dataset.name)]
         for table in partitions.existing_relations(connection, parents):
             execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table)
 
     def lock_for_detach(self, connection: Connection, parent: str) -> None:
-        """Take the locks for turning a partition of `parent` into late rows."""
+        """Take the locks that are needed to detach a partition of `parent` and turn its rows into rows that await a
+        merge.
+        """
         sealed = partitions.sealed_parent(self.dataset.name)
         late = partitions.late_partition(connection, self.dataset)
         lock_exclusively(connection, self.dataset.hot_table, sealed, late)
@@ -149,7 +163,9 @@ class ManagedPartitions(TableLayout):
     """The table `hot.<dataset>`, whose partitions Tiering creates and names."""
 
     def create_companions(self, connection: Connection, columns: tuple[Column, ...]) -> list[str]:
-        """Create the late partition and the sealed parent."""
+        """Create the default partition `<dataset>_late`, and the table `<dataset>_sealed` that holds partitions being
+        moved.
+        """
         parent = partitions.hot_parent(self.dataset)
         late = partitions.late_partition(connection, self.dataset)
         sealed = partitions.sealed_parent(self.dataset.name)
@@ -163,15 +179,19 @@ class ManagedPartitions(TableLayout):
 
 
 class OwnerPartitions(TableLayout):
-    """An existing table that its owner partitions by the dataset's time column."""
+    """An existing table that the application itself partitions by the dataset's time column."""
 
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
-        """Yield the base class's problems, and the publications that `prepare_table` would break."""
+        """Yield the reasons why the table cannot be tiered, including publications that a new default partition would
+        break.
+        """
         yield from super().find_problems(connection, time_problems)
         yield from default_partition_problems(connection, self.dataset.table)
 
     def find_stuck_partitions(self, connection: Connection) -> list[Obstacle]:
-        """List the stuck partitions, including a large default partition whose rows cannot be moved in batches."""
+        """List the partitions that cannot be moved, including a large default partition that cannot be emptied in
+        batches.
+        """
         obstacles = super().find_stuck_partitions(connection)
         default = partitions.late_partition(connection, self.dataset)
         if partitions.size_bytes(connection, default) > AT_ONCE_BYTES_MAX:
@@ -193,7 +213,9 @@ class OwnerPartitions(TableLayout):
 
 
 class OrdinaryRows(TableLayout):
-    """An existing table whose units are not partitions. Rows leave in batches, and the table is never altered."""
+    """An existing table without time partitions that Tiering can detach. Rows are moved in batches, and it is never
+    altered.
+    """
 
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
         """Yield `time_problems`, and a problem if the `late` setting would need triggers on the table."""
@@ -220,24 +242,26 @@ class OrdinaryRows(TableLayout):
         return [*super().take_inventory(connection), *_decompressed_chunks(connection, self.dataset)]
 
     def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
-        """Do nothing: the table gets no triggers."""
+        """Do nothing, because Tiering creates no triggers on an application's unpartitioned table."""
 
     def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
-        """Do nothing: the table has no late-write triggers."""
+        """Do nothing, because an unpartitioned table has no triggers that need to know which time ranges were moved."""
 
     def block_seals(self, connection: Connection) -> None:
-        """Keep rows from being moved, even by batches, each of which takes a write lock on the sealed parent."""
+        """Keep moves from taking rows out of the table, even in batches, until the transaction ends."""
         super().block_seals(connection)
         if partitions.relation_exists(connection, sealed := partitions.sealed_parent(self.dataset.name)):
             execute_format(connection, "LOCK TABLE ONLY {} IN SHARE MODE", sealed)
 
     def lock_for_detach(self, connection: Connection, parent: str) -> None:
-        """Lock only `parent`, which is a companion table."""
+        """Lock only `parent`, which is one of Tiering's own tables, and not the application's table."""
         lock_exclusively(connection, parent)
 
 
 def find_family_obstacles(connection: Connection, dataset: Dataset) -> list[Obstacle]:
-    """List the obstacles to every move of a dataset's table and its children; none if the table was dropped."""
+    """List what makes it unsafe to move rows of a table or its child tables. The list is empty if the table was
+    dropped.
+    """
     if dataset.form is not Form.TABLE or not partitions.relation_exists(connection, dataset.hot_table):
         return []
     obstacles = table_layout_of(connection, dataset).find_obstacles(connection)
@@ -250,7 +274,8 @@ def find_family_obstacles(connection: Connection, dataset: Dataset) -> list[Obst
 
 
 def require_admissible(stores: Stores, dataset: Dataset) -> None:
-    """Raise SchemaMismatch if a dataset that is being installed for the first time has blocking obstacles.
+    """Raise SchemaMismatch if a dataset is being installed for the first time, and its table is unsafe to move rows
+    from.
 
     An installed dataset is not rejected, so that it can still be read and repaired.
     """
@@ -264,7 +289,7 @@ def require_admissible(stores: Stores, dataset: Dataset) -> None:
 
 
 def require_movable(stores: Stores, dataset: Dataset) -> None:
-    """Raise SchemaMismatch, naming everything that pauses the moves of a dataset and its children."""
+    """Raise SchemaMismatch, listing all causes, if it is unsafe to move rows of a table or its child tables."""
     if dataset.form is Form.TABLE and not dataset.parent:  # a child's own moves do not touch the owner's table
         with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection, cache_catalog(connection):
             reject_blocking("move rows of", dataset.name, find_family_obstacles(connection, dataset))
@@ -286,7 +311,7 @@ def _require_same_key_order(connection: Connection, dataset: Dataset) -> None:
 
 
 def require_batches_movable(connection: Connection, dataset: Dataset) -> None:
-    """Raise SchemaMismatch if an obstacle prevents moving the family's rows in batches, whatever the layout."""
+    """Raise SchemaMismatch if it is unsafe to move rows out of a table or its child tables with batched DELETEs."""
     if dataset.parent:
         return
     obstacles: list[Obstacle] = []
@@ -297,8 +322,9 @@ def require_batches_movable(connection: Connection, dataset: Dataset) -> None:
 
 
 def require_detachable(connection: Connection, dataset: Dataset, partition: str = "") -> None:
-    """Advance the metadata tables' sequences past the IDs that, according to the markers, were issued before a
-    restore.
+    """Raise SchemaMismatch if something, such as a foreign key, makes it unsafe to detach `partition`.
+
+    Without a partition, check instead whether newly written rows can be moved out of the table in a single statement.
     """
     obstacles = inventory.find_table_obstacles(connection, dataset, TablePart.PARENT)
     if partition:
@@ -309,7 +335,7 @@ def require_detachable(connection: Connection, dataset: Dataset, partition: str 
 def require_deletable(stores: Stores, dataset: Dataset) -> None:
     """Raise SchemaMismatch if a DELETE from the hot table might cascade or miss rows.
 
-    Only obstacles that the policy cannot acknowledge are considered.
+    Risks that the user can accept in the policy file are not considered.
     """
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         obstacles = find_family_obstacles(connection, dataset)

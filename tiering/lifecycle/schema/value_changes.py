@@ -44,7 +44,9 @@ GUIDE = "See docs/reference/migrations.md."
 
 @dataclass(frozen=True, slots=True)
 class TableEvidence:
-    """The recorded state and row sample from which a table's migrations are detected, with their ledger version."""
+    """A table's recorded state and sample rows, from which migrations are detected. `version` detects concurrent
+    updates.
+    """
 
     version: int
     state: MigrationState
@@ -52,7 +54,9 @@ class TableEvidence:
 
 
 def read_change_state(stores: Stores, dataset: Dataset) -> MigrationState:
-    """Return a table's migration state, including its unresolved changes, as last recorded in the ledger."""
+    """Return what Tiering last recorded about a table's migrations, including changes not yet applied to the moved
+    rows.
+    """
     with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
         return ledger.read_state(connection, dataset.name)[1]
 
@@ -150,7 +154,7 @@ def _with_lost_columns(hot: Connection, dataset: Dataset, state: MigrationState)
 
 
 def record_lost_columns(stores: Stores, dataset: Dataset) -> None:
-    """Record which columns of the moved rows were lost when the table and its types were dropped.
+    """Record which columns of the moved rows were lost when the application dropped the table and its types.
 
     Call this before the columns are added again, which would hide the loss.
     """
@@ -189,7 +193,7 @@ def _next_state(
 
 
 def list_waiting_tables(connection: Connection, dataset: Dataset) -> list[str]:
-    """List the non-empty holding tables in the hot database: the sealed parent and, for a child, its late table."""
+    """List the non-empty tables in the hot database that hold rows which are in the middle of a move."""
     tables = [partitions.sealed_parent(dataset.name)]
     if dataset.parent:
         tables.append(partitions.late_partition(connection, dataset))
@@ -197,7 +201,9 @@ def list_waiting_tables(connection: Connection, dataset: Dataset) -> list[str]:
 
 
 def _has_moved_nulls(stores: Stores, dataset: Dataset, column: Column) -> bool:
-    """Return whether a moved row may have NULL in a column. Of lake files, only the fingerprints are read."""
+    """Return whether any moved row may have NULL in a column. For Parquet files, only their recorded value counts are
+    used.
+    """
 
     def has_nulls(connection: Connection, parent: str, relation: sql.Composable) -> bool:
         rows = column_aligner(connection, parent, [column])(relation)
@@ -222,7 +228,7 @@ def _has_moved_nulls(stores: Stores, dataset: Dataset, column: Column) -> bool:
 def record_changes(
     stores: Stores, dataset: Dataset, lock_timeout_ms: int | None = None, *, warns: bool = True
 ) -> tuple[ColumnLayout, TableEvidence]:
-    """Record the table's columns, the changes that `inspect_table` finds, and a new sample."""
+    """Check a table for migrations, and save its current columns, the changes found, and a new sample of rows."""
     while True:
         layout = record_layout(stores, dataset)
         old_state = read_change_state(stores, dataset)
@@ -279,7 +285,9 @@ def require_converted(
 
 
 def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> None:
-    """Raise IncompatibleColumns if the table was replaced, until its owner keeps or discards the moved rows."""
+    """Raise IncompatibleColumns if the table was replaced, and the user has not yet decided to keep or discard its
+    moved rows.
+    """
     state = read_change_state(stores, dataset)
     if state.is_replaced:
         cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
@@ -287,7 +295,7 @@ def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> No
 
 
 def warn_of_unconverted_trash(stores: Stores, dataset: Dataset, move_id: int) -> None:
-    """Warn if the rows that a move has trashed may be from before a migration."""
+    """Log a warning if the old rows that an undo brings back may predate a migration."""
     state = read_change_state(stores, dataset)
     if state.changes or move_id <= state.conversion.number:
         log.warning("The restored rows of %s have their values from before a migration. %s", dataset.name, GUIDE)
@@ -349,7 +357,7 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
 
 
 def list_return_obstacles(dataset: Dataset, layout: ColumnLayout, state: MigrationState) -> list[tuple[str, str]]:
-    """Return the cause and the remedy for each column whose values `untier` would discard or leave NULL."""
+    """Return a message and advice for each column whose moved values `tiering untier` would discard or leave NULL."""
     obstacles = []
     command = f"tiering convert {dataset.name}"
     if names := [column.name for column in layout.retired if column.field_id not in state.discarded]:

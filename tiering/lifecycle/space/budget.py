@@ -1,8 +1,7 @@
-"""Keep a backlog within the policy's budgets of disk space and WAL.
+"""Keep a large backlog of moves within the policy's limits for disk space and WAL.
 
-A run begins the moves that fit, runs them, and checks again: each such wave is measured before the next begins. When
-none fits, the run ends and says why. The next scheduled run continues. Within a move, lifecycle/pacer.py keeps the
-budget of WAL.
+A run starts the moves that fit (a *wave*), finishes them, and measures the space again. When no move fits, the run ends
+and says why, and the next scheduled run continues. During a move, lifecycle/pacer.py enforces the WAL limit.
 """
 
 from __future__ import annotations
@@ -34,14 +33,16 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import take_advisory_lock
 
 STALLED_AFTER = timedelta(days=3)
-"""How long moves may wait beyond the undo window before they count as stalled.
+"""How long moves may wait for disk space, beyond the undo window, before they are reported as stalled.
 
-With a daily sweep and a daily run, it can take up to two days for moves to continue.
+With a daily cleanup and a daily run, it can normally take up to two days for moves to continue.
 """
 
 
 def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
-    """Record those of a plan's moves that fit into the budgets, and return them with their ids. Idempotent."""
+    """Record the planned moves that fit into the disk and WAL limits, and return them with their IDs. This is safe to
+    repeat.
+    """
     costs, unmeasured = _estimate_plan(stores, plan)
     budget = stores.policies.budget
     if not any(cost.extra_bytes or cost.wal_bytes for cost in costs.values()):
@@ -61,9 +62,9 @@ def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
 
 
 def begin_waves(stores: Stores, plan: Plan, waits: list[BudgetWait]) -> Iterator[dict[Move, int]]:
-    """Record and yield successive waves of moves that fit into the budgets.
+    """Record and yield successive batches of moves that fit into the disk and WAL limits.
 
-    The caller must run each wave before requesting the next. If some moves do not fit, the reason is appended to
+    The caller must run each batch before requesting the next. If some moves do not fit, the reason is appended to
     `waits`.
     """
     while plan.moves and (wave := begin_wave(stores, plan)):
@@ -74,7 +75,7 @@ def begin_waves(stores: Stores, plan: Plan, waits: list[BudgetWait]) -> Iterator
 
 
 def record_wait(stores: Stores, plan: Plan) -> BudgetWait:
-    """Record that none of a plan's moves could begin, and say why."""
+    """Record that the planned moves have to wait for disk space or WAL, and return the reason."""
     costs, _ = _estimate_plan(stores, plan)
     admission = admit_moves(costs, stores.policies.budget, _read_use(stores, plan))
     with stores.warm.transaction("record the wait of", plan.dataset) as connection:
@@ -87,7 +88,9 @@ def record_wait(stores: Stores, plan: Plan) -> BudgetWait:
 
 
 def predict_wait(stores: Stores, plan: Plan, costs: Mapping[Move, SpaceCost]) -> BudgetWait | None:
-    """Return how many of a plan's moves the budgets would hold back now, and why; None if all fit. Read-only."""
+    """Return how many planned moves the disk or WAL limit would postpone now, and why. Return None if all of them
+    fit.
+    """
     if not any(cost.extra_bytes or cost.wal_bytes for cost in costs.values()):
         return None
     use = _read_use(stores, plan)
@@ -100,9 +103,9 @@ def predict_wait(stores: Stores, plan: Plan, costs: Mapping[Move, SpaceCost]) ->
 
 
 def require_disk_budget(stores: Stores, operation: str, record: UnitRecord, *, is_read_copy: bool = False) -> None:
-    """Raise PermanentError if a database copy of a unit would exceed the disk budget.
+    """Raise PermanentError if copying a time range into the database would exceed `sweep.disk_budget`.
 
-    With `is_read_copy`, the existing read copies count against the budget too.
+    With `is_read_copy`, the existing temporary copies of S3 data count against the limit too.
     """
     budget_bytes = stores.policies.budget.disk_bytes
     if not budget_bytes:
@@ -131,7 +134,9 @@ def _open_moves(stores: Stores, plan: Plan) -> dict[Move, int]:
 
 
 def _estimate_plan(stores: Stores, plan: Plan) -> tuple[dict[Move, SpaceCost], set[Move]]:
-    """Return the cost of each move, and the moves that were not measured because the budget has no space for them."""
+    """Estimate the disk space and WAL of each planned move. Also return the moves not measured because they cannot fit
+    anyway.
+    """
     dataset = require_dataset(stores, plan.dataset)
     space = space_of(stores, dataset)
     profile = space.read_profile(plan.moves)
@@ -162,7 +167,7 @@ def _estimate_plan(stores: Stores, plan: Plan) -> tuple[dict[Move, SpaceCost], s
 
 
 def _count_moved_rows(stores: Stores, move: Move) -> tuple[int, int]:
-    """Return how many of a merge's rows are cold already, and how many are warm."""
+    """For a merge, return how many rows of its time range are already in the cold tier and in the warm tier."""
     record = stores.ledger.unit(move.unit.dataset, move.unit.begin) if move.transition is Transition.MERGE else None
     if record is None:
         return 0, 0

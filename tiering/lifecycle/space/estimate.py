@@ -1,4 +1,4 @@
-"""Estimate a plan's extra disk space, WAL and lake size from a sample of its rows. Read-only."""
+"""Estimate the extra disk space, WAL and S3 space that planned moves need, from a sample of their rows."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ EXPORT_BYTES_MIN = 500_000
 def estimate_costs(
     stores: Stores, dataset: Dataset, moves: Sequence[Move], residences: Sequence[Residence], now: datetime
 ) -> dict[Move, SpaceCost]:
-    """Estimate the disk, WAL and lake bytes of each move.
+    """Estimate the disk space, WAL and S3 space that each move needs.
 
-    Lake sizes are based on the dataset's existing files if there are any, because they predict better than a sample.
+    Parquet sizes are based on the dataset's existing files if there are any, because those predict better than a
+    sample.
     """
     if not moves:
         return {}

@@ -34,7 +34,7 @@ VACUUM reads whole indexes, so smaller changes are left to autovacuum.
 
 
 def space_of(stores: Stores, dataset: Dataset) -> DatasetSpace:
-    """Return the implementation for a dataset's kind."""
+    """Return the object that measures and frees a dataset's disk space, for a table, a collection or files."""
     space_class: type[DatasetSpace] = select_by_kind(
         dataset, table=_TableSpace, documents=_CollectionSpace, files=DatasetSpace
     )
@@ -49,7 +49,9 @@ class DatasetSpace:
     dataset: Dataset
 
     def copies_hot_rows(self) -> bool:
-        """Return whether a unit is copied on leaving the hot tier. Only the ledger's server is queried."""
+        """Return whether rows are physically copied when they leave the hot tier, rather than just detached as a
+        partition.
+        """
         return False
 
     def read_profile(self, moves: Sequence[Move]) -> CopyProfile:
@@ -57,15 +59,17 @@ class DatasetSpace:
         return CopyProfile()
 
     def sample_rows(self, moves: Sequence[Move], *, with_lake: bool = False) -> RowSizes:
-        """Measure a sample of these moves' rows."""
+        """Estimate the mean size of the rows that these moves will move, from a sample."""
         return RowSizes()
 
     def measure_hot_rows(self, move: Move, sizes: RowSizes) -> tuple[int, RowSizes] | None:
-        """Count and measure the hot rows of a move; None if its planned count did not come from statistics."""
+        """Count and measure the hot rows of a move exactly. Return None if the planned count was not an estimate."""
         return None
 
     def measure_chunk_copies(self, moves: Sequence[Move], profile: CopyProfile, now: datetime) -> dict[Move, int]:
-        """Return the moves that only copy compressed chunks to the trash, each with the size of its copy."""
+        """Return the moves whose only copy is of TimescaleDB chunks that are saved for undo, each with the size of that
+        copy.
+        """
         return {}
 
     def find_wal_lag(self, moves: Sequence[Move]) -> tuple[int, str]:
@@ -88,11 +92,11 @@ class DatasetSpace:
         """Make the space that moved rows occupied reusable."""
 
     def plan_shrink(self) -> list[ShrinkStep]:
-        """List the rewrites that would return the reusable space."""
+        """List the table or collection rewrites that would return the dataset's free space to the file system."""
         return []
 
     def shrink(self, step: ShrinkStep) -> int:
-        """Run one rewrite, and return the new size."""
+        """Rewrite one table or collection to return its free space to the file system, and return its new size."""
         return step.size_bytes
 
 

@@ -1,4 +1,4 @@
-"""Learn the size of rows in the lake by writing some of them as Parquet, in memory. Slow to import."""
+"""Estimate how large rows will be on S3, by writing a sample to Parquet in memory. This module is slow to import."""
 
 from __future__ import annotations
 

@@ -24,7 +24,9 @@ log = logging.getLogger(__name__)
 
 
 def read_usage(stores: Stores, dataset: Dataset, *, is_routine: bool = False) -> SpaceUsage | None:
-    """Measure a dataset's space. Return None if a store fails, so that the caller's report still succeeds."""
+    """Measure the disk space that a dataset's moves have freed. Return None if a database fails, so the caller can
+    continue.
+    """
     try:
         reusable_bytes = _estimate_reusable(stores, dataset) if is_routine and dataset.table else None
         if reusable_bytes is None:
@@ -53,7 +55,9 @@ def _estimate_reusable(stores: Stores, dataset: Dataset) -> int | None:
 
 
 def vacuum_tables(stores: Stores) -> None:
-    """Vacuum the tables from which rows were moved since the last sweep. Failures are left to autovacuum."""
+    """Vacuum the tables from which rows were moved since the last cleanup. Failures are logged, and left to
+    autovacuum.
+    """
     for dataset in stores.policies.datasets:
         try:
             space_of(stores, dataset).vacuum()
@@ -62,17 +66,18 @@ def vacuum_tables(stores: Stores) -> None:
 
 
 def plan_shrink(stores: Stores, dataset: Dataset) -> list[ShrinkStep]:
-    """List the rewrites that would return a dataset's reusable space. Read-only."""
+    """List the table or collection rewrites that would return a dataset's free space to the file system."""
     require_definition(stores, dataset)
     return space_of(stores, dataset).plan_shrink()
 
 
 def shrink_dataset(stores: Stores, dataset: Dataset, steps: Sequence[ShrinkStep], actor: str) -> list[int]:
-    """Run the rewrites, and return the new sizes.
+    """Rewrite a dataset's tables or collections to return their free space to the file system, and return their new
+    sizes.
 
     Raises:
-        LeaseHeld: a move of the dataset, or another shrink, is running.
-        NotOwner, NotReconciled: the database is a copy, or the stores diverge.
+        LeaseHeld: A move of the dataset, or another `tiering shrink`, is running.
+        NotOwner, NotReconciled: The database is a copy, or was restored and not reconciled yet.
     """
     from tiering.lifecycle.install import install_dataset  # a slow import
 

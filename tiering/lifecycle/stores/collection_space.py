@@ -1,4 +1,4 @@
-"""Measure a MongoDB collection's files, and return their free space."""
+"""Measure the files of a MongoDB collection, and return their free space to the file system with `compact`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 EXTRA_COMPACTIONS_MAX = 3
 FREE_SHARE_MAX = 0.2
 FREE_BYTES_MAX = 1 << 20
-"""`compact` is repeated while the free space exceeds both this size and FREE_SHARE_MAX of the files."""
+"""MongoDB's `compact` is repeated while a collection has more free bytes than this, and more than FREE_SHARE_MAX."""
 
 
 def measure_collection(server: MongoDatabase, collection: str) -> tuple[int, int]:
@@ -33,7 +33,7 @@ def measure_collection(server: MongoDatabase, collection: str) -> tuple[int, int
 
 
 def compact_collection(server: MongoDatabase, collection: str) -> None:
-    """Run `compact` on the primary. It is not replicated.
+    """Run MongoDB's `compact` on a collection to return its free space. This only affects the primary.
 
     `compact` moves documents away from the end of a file, but not the blocks of the last checkpoint. If only those are
     there, it frees nothing. It takes two more checkpoints to release them, and a checkpoint skips an unchanged file.

@@ -1,6 +1,7 @@
-"""Read and write high-water marks in the lake, in MongoDB and in a separate hot PostgreSQL database.
+"""Read and write restore detection markers (high-water marks) on S3, in MongoDB and in a separate hot PostgreSQL
+database.
 
-Comparing these marks with the ledger reveals that a store was restored (integrity/marks.py).
+integrity/marks.py compares these markers with Tiering's metadata, to detect that one of those systems was restored.
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
 
 MARKS_PREFIX = "_marks/"
-"""The key prefix of the marks in the lake.
+"""The S3 key prefix of the restore detection markers.
 
-It sorts before the lake's other keys, so a listing that contains a mark also contains the objects written before it.
+It sorts before the bucket's other keys, so a listing that contains a marker also contains the objects written before
+it.
 """
 
 WAIT_SECONDS = 5
-"""How long to wait for a store that the caller can do without."""
+"""How long to wait for a database or bucket that the current operation does not strictly need."""
 
 _KEY = re.compile(re.escape(MARKS_PREFIX) + r"(\d{20}|declared)-([0-9a-f]{32})\.json")
 _BYTES_MAX = 1 << 20
@@ -41,34 +43,42 @@ _BYTES_MAX = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class HeldMarks:
-    """The high-water marks read from a store and, for the lake, the tokens of declared divergences."""
+    """The restore detection markers read from one database or bucket. For S3, this includes the IDs of declared
+    restores.
+    """
 
     marks: tuple[Mark, ...] = ()
     declarations: tuple[str, ...] = ()
 
 
 class MarkHolder(Protocol):
-    """The interface for reading and writing the high-water marks in one store."""
+    """The interface for reading and writing the numbered markers that reveal whether a database or bucket was
+    restored.
+    """
 
     def read(self, first_number: int) -> HeldMarks:
-        """Read the marks. Those numbered below `first_number` may be omitted if there is a later one."""
+        """Read the restore detection markers. Those numbered below `first_number` may be omitted if there is a later
+        one.
+        """
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
-        """Store a mark, unless the store already holds a later one.
+        """Write a restore detection marker, unless a later one is already there.
 
-        If the store has been restored to before `confirmed` since it was checked, it is not changed, so that the next
-        check notices. If `confirmed` is None, the mark is written unconditionally.
+        If the database has just been restored to before the marker `confirmed`, nothing is written, so that the next
+        check notices the restore. If `confirmed` is None, the marker is always written.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class LakeHolder:
-    """Stores each high-water mark as its own small object, because lake objects are never overwritten."""
+    """Stores each restore detection marker as a separate small S3 object, because objects are never overwritten."""
 
     objects: Bucket
 
     def read(self, first_number: int) -> HeldMarks:
-        """Read the marks from their keys, without horizons and ids."""
+        """List the restore detection markers on S3. Only their numbers and tokens are returned, which are part of their
+        keys.
+        """
         # Declarations sort after all numbered marks, so they are always part of the listing.
         after = f"{MARKS_PREFIX}{first_number:020d}" if first_number else ""
         keys = [match for stat in self.objects.list(MARKS_PREFIX, after=after) if (match := _KEY.fullmatch(stat.key))]
@@ -79,25 +89,29 @@ class LakeHolder:
         return HeldMarks(marks, tuple(key[2] for key in keys if key[1] == "declared"))
 
     def read_full_mark(self, mark: Mark) -> Mark:
-        """Return a listed mark with its horizons and ids, if they can be read."""
+        """Download the full content of a restore detection marker from S3. Return `mark` unchanged if it cannot be
+        read.
+        """
         return Mark.from_json(self._get(self.key(mark))) or mark
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
-        """Add the mark's object."""
+        """Write a restore detection marker to S3 as a new object."""
         self._put(self.key(mark), mark.to_json())
 
     def declare(self, token: str, reason: str) -> None:
-        """Write an object that declares the stores to have diverged, with the reason."""
+        """Write an S3 object that declares that a restore has happened, with the reason. This blocks moves until
+        reconciled.
+        """
         self._put(f"{MARKS_PREFIX}declared-{token}.json", {"reason": reason})
 
     def read_reason(self, token: str) -> str:
-        """Read the reason of a declaration."""
+        """Read the reason from the S3 object that declares that a restore has happened."""
         document = self._get(f"{MARKS_PREFIX}declared-{token}.json")
         return str(document.get("reason", "")) if isinstance(document, dict) else "no reason could be read"
 
     @staticmethod
     def key(mark: Mark) -> str:
-        """Return the key of a mark's object."""
+        """Return the S3 key of a restore detection marker."""
         return f"{MARKS_PREFIX}{mark.number:020d}-{mark.token}.json"
 
     def _get(self, key: str) -> Any:
@@ -114,7 +128,7 @@ class LakeHolder:
 
 @dataclass(frozen=True, slots=True)
 class MongoHolder:
-    """Stores a tier's high-water mark in one MongoDB document, with majority write concern.
+    """Stores the restore detection marker of the hot or warm tier in one MongoDB document, with majority write concern.
 
     `seconds` is the timeout of each request.
     """
@@ -124,14 +138,16 @@ class MongoHolder:
     seconds: float | None
 
     def read(self, first_number: int) -> HeldMarks:
-        """Read the tier's mark from its document."""
+        """Read the restore detection marker from its MongoDB document."""
         with self.documents.open_collection(
             MARKS_COLLECTION, "read the high-water mark of", self.seconds
         ) as collection:
             return _parse_held_marks(collection.find_one({"_id": self.tier}))
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
-        """Replace the mark in the tier's document, under the conditions of `MarkHolder.write`."""
+        """Replace the restore detection marker in MongoDB, unless the stored one is newer, or is older than
+        `confirmed`.
+        """
         from pymongo.errors import DuplicateKeyError  # a query of tables does not need the driver
 
         where: dict[str, Any] = {"_id": self.tier}
@@ -150,19 +166,25 @@ class MongoHolder:
 
 @dataclass(frozen=True, slots=True)
 class PostgresHolder:
-    """Stores the high-water mark in one row of a hot PostgreSQL database that is separate from the ledger's."""
+    """Stores the restore detection marker in one row of the hot PostgreSQL database, if that is not the metadata
+    database.
+    """
 
     database: Postgres
 
     def read(self, first_number: int) -> HeldMarks:
-        """Read the mark. Return no marks if the database predates them and so lacks the table."""
+        """Read the restore detection marker from PostgreSQL. Return no marker if the database does not have its table
+        yet.
+        """
         with self.database.transaction("read the high-water mark of", self.database.name) as connection:
             if fetch_value(connection, "SELECT to_regclass('tiering.hot_mark')") is None:
                 return HeldMarks()
             return _parse_held_marks(fetch_value(connection, "SELECT mark FROM tiering.hot_mark"))
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
-        """Replace the mark, first creating its table if the database predates marks, as a restored one may."""
+        """Replace the restore detection marker in PostgreSQL, first creating its table if a restored database lacks
+        it.
+        """
         with self.database.transaction("write the high-water mark of", self.database.name) as connection:
             if fetch_value(connection, "SELECT to_regclass('tiering.hot_mark')") is None:
                 take_advisory_lock(connection, Lock.INSTALL)
@@ -183,7 +205,11 @@ def _parse_held_marks(document: Any) -> HeldMarks:
 
 
 def open_mark_holders(stores: Stores, needs: frozenset[str]) -> dict[str, MarkHolder]:
-    """Return a `MarkHolder` for each configured store, by name. Stores not in `needs` get a short timeout."""
+    """Return an object that reads and writes restore detection markers for each configured database and bucket, by
+    name.
+
+    Those that are not in `needs` get a short timeout.
+    """
     objects = stores.objects if LAKE in needs else stores.objects.with_timeout(WAIT_SECONDS)
     holders: dict[str, MarkHolder] = {LAKE: LakeHolder(objects)}
     if not stores.is_one_database:

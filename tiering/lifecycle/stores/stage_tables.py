@@ -17,20 +17,23 @@ from tiering.stores.postgres.locks import lock_briefly
 
 
 def hold_stage_table(database: Postgres, table: str, subject: str) -> AbstractContextManager[Callable[[], bool]]:
-    """Reserve a stage table's name until the block ends or the process dies; LeaseHeld if another process has it."""
+    """Reserve a staging table's name until the `with` block or the process ends. Raise LeaseHeld if it is already
+    reserved.
+    """
     return database.hold_session_lock(Lock.STAGE_TABLE.format(table), "stage", subject)
 
 
 def is_held(connection: Connection, table: str) -> bool:
-    """Return whether a process has reserved a stage table. If not, none can until the transaction ends."""
+    """Return whether a process has reserved a staging table. If not, no process can reserve it until the transaction
+    ends.
+    """
     statement = "SELECT NOT pg_try_advisory_xact_lock_shared(hashtextextended(%s, 0))"
     return bool(fetch_value(connection, statement, (Lock.STAGE_TABLE.format(table),)))
 
 
 def read_stamp(connection: Connection, table: str, like: str) -> object:
-    """Lock a stage table against DDL, and return a value for detecting later changes.
-
-    The value differs once the stage table is replaced or the table `like` is altered.
+    """Lock a staging table against DDL, and return a value that changes if it is replaced or the table `like` is
+    altered.
     """
     if not partitions.relation_exists(connection, table):
         return None
@@ -46,7 +49,7 @@ def limit_piece_bytes(connection: Connection, piece_bytes: int) -> int:
 
 
 def drop_stage_table(connection: Connection, table: str) -> None:
-    """Drop a stage table, if it exists."""
+    """Drop a staging table, if it exists."""
     # Dropping a foreign key also locks the application's table that it references, so the wait must be short.
     if referenced_tables := owner_partitions.referenced_tables(connection, table):
         lock_briefly(connection, table, *referenced_tables)

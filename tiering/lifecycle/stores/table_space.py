@@ -37,12 +37,13 @@ _WAL_READERS = """
 
 @dataclass(frozen=True, slots=True)
 class TableSample:
-    """A sample of a table's rows, with the row count and row sizes estimated from it.
+    """A sample of a table's rows, with the row count and row sizes that were estimated from it.
 
     Attributes:
-        rows: a relation of them, page by page in random order; with compressed chunks, the first ones.
-        row_count: the estimated number of such rows in the whole table.
-        table_bytes, key_bytes: the mean size of one in a new table, and in an index of the key.
+        rows: A SQL subquery for the sampled rows, in random page order. With compressed chunks, these are the first
+            rows.
+        row_count: The estimated number of matching rows in the whole table.
+        table_bytes, key_bytes: The mean size of a row in a new table, and in an index on its key.
     """
 
     table: str
@@ -76,7 +77,9 @@ def sample_table(
 def measure_rows(
     connection: Connection, table: str, key: Sequence[str], where: sql.Composable
 ) -> tuple[int, float, float]:
-    """Read all rows that meet a condition. Return their number, and their mean sizes as in a `TableSample`."""
+    """Scan all rows that match `where`. Return their number, their mean size in a table, and their mean size in the
+    key's index.
+    """
     return _measure_source(connection, table, key, sql.SQL("FROM {} WHERE {}").format(identifier(table), where))
 
 

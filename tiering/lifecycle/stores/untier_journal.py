@@ -1,4 +1,4 @@
-"""Record which documents an untier has already put back into the hot collection.
+"""Record which MongoDB documents `tiering untier` has already put back into the application's collection.
 
 The journal is stored in the hot database, so that both are restored together.
 """
@@ -36,15 +36,15 @@ EXAMPLES_MAX = 5
 
 
 class InsertJournal:
-    """Inserts a unit's documents into the hot collection at most once each, even across repeated runs.
+    """Puts moved documents back into the hot collection at most once each, even if `tiering untier` is run repeatedly.
 
     Each batch is committed in one transaction with its journal entry. A standalone server has no transactions, so a
-    crash there can repeat one batch. Entries contain hashes, because an `_id` may be personal data.
+    crash there can repeat one batch. The journal stores hashes, because an `_id` may be personal data.
 
     Attributes:
-        conflicting_keys: the keys of the documents that were not inserted, because a hot version conflicts with them.
-        refusals: the number of documents that were withheld, for each reason for which an index refused some.
-        withheld_examples: the `_id`s of the first of those documents.
+        conflicting_keys: The keys of the documents that were not inserted, because they conflict with a hot document.
+        refusals: The number of documents that an index rejected, for each reason.
+        withheld_examples: The `_id`s of the first few rejected documents.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class InsertJournal:
                 self._returned.update(entry["ids"])
 
     def without_returned(self, batch: RawBatch) -> RawBatch:
-        """Leave out the documents that an earlier run has returned."""
+        """Return the batch without the documents that an earlier run has already put back into the hot collection."""
         if not self._returned:
             return batch
         digests = [_id_digest(key) for key in document_ids(batch)]
@@ -81,9 +81,9 @@ class InsertJournal:
         return batch.take([row for row, digest in enumerate(digests) if digest not in returned_digests])
 
     def insert_once(self, batch: RawBatch) -> None:
-        """Insert the documents that have not returned yet, and whose `_id` the collection lacks.
+        """Insert the documents that have not been put back yet, unless the hot collection already has their `_id`.
 
-        A document that an index of the application refuses is withheld, and a later run tries it again.
+        A document that one of the application's indexes rejects is skipped, and a later run tries it again.
         """
         for part in self.without_returned(batch).parts(DOCUMENTS_AT_ONCE, BYTES_AT_ONCE):
             documents = dict(zip(document_ids(part), part.documents(), strict=True))
@@ -103,7 +103,9 @@ class InsertJournal:
         return "; ".join(f"{plural(count, 'document')} refused by {why}" for why, count in self.refusals.items())
 
     def _commit_fitting(self, documents: dict[bytes, bytes]) -> None:
-        """Commit a batch. One refused document aborts the transaction, so the batch is then split around it."""
+        """Insert a batch of documents in a transaction. If an index rejects a document, split the batch and insert the
+        others.
+        """
         pending = [list(documents)]
         indexes = None
         while pending:
@@ -173,20 +175,20 @@ class InsertJournal:
 
 
 def has_entries(server: MongoDatabase, unit: Unit, history: int) -> bool:
-    """Return whether an untier has returned any of a unit's documents."""
+    """Return whether `tiering untier` has already put any documents of this time range back into the hot collection."""
     with map_errors("read", COLLECTION):
         return server.database[COLLECTION].find_one({"unit": unit.name, "history": history}, ["_id"]) is not None
 
 
 def list_withheld(server: MongoDatabase, dataset: str) -> dict[str, str]:
-    """Map each unit's name to a description of the documents that its last untier could not put back."""
+    """Describe, for each time range by name, the documents that the last `tiering untier` could not put back."""
     with map_errors("read", COLLECTION):
         records = server.database[COLLECTION].find({"dataset": dataset, "withheld": {"$exists": True}})
         return {record["unit"]: record["withheld"] for record in records}
 
 
 def forget_journal(server: MongoDatabase, unit: Unit | None = None) -> None:
-    """Delete the journal entries of a unit, or all entries if no unit is given."""
+    """Delete the records of which documents `tiering untier` has put back, for one time range or for all."""
     with map_errors("clear", COLLECTION):
         server.database[COLLECTION].delete_many({"unit": unit.name} if unit else {})
 

@@ -1,8 +1,7 @@
-"""Read, correct and remove the rows that an untier has yet to put back into the user's tables.
+"""Read, correct and delete the rows that `tiering untier` has not yet put back into the application's tables.
 
-These rows are in the unit's sealed table, and in the unit's time range of each child's late table.
-
-Methods join the connection's transaction. In a condition, each table has its dataset's name as its alias.
+These rows wait in the time range's holding table, and in the `_late` table of each child dataset. All methods use the
+caller's transaction. In SQL conditions, each table has its dataset's name as its alias.
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ ALL_ROWS = sql.SQL("true")
 
 @dataclass(slots=True)
 class WaitingRows:
-    """Accesses the rows of one unit, and of its children, that are waiting to be put back into the hot tables.
+    """Reads and changes the rows of one time range, and their child rows, that are waiting to return to the hot tables.
 
     It also counts the rows that it has changed or removed, by dataset.
 
     Attributes:
-        trash_number: makes the names of the trash tables unique. Only changes need it.
-        times: the settings for a condition or an assignment that the owner has written.
+        trash_number: Makes the names of the tables for removed rows unique. It is only needed for changes.
+        times: The time zone and date style in which the user's conditions and assignments are evaluated.
     """
 
     connection: Connection
@@ -51,7 +50,7 @@ class WaitingRows:
     changed_counts: Counter[str] = field(default_factory=Counter)
 
     def count(self, dataset: Dataset, where: sql.Composable = ALL_ROWS) -> int:
-        """Count a dataset's matching rows."""
+        """Count the rows of a dataset that are waiting to return to the hot table and match `where`."""
         return int(self._fetch(sql.SQL("SELECT count(*) ") + self._from(dataset, where))[0][0])
 
     def read(
@@ -67,7 +66,7 @@ class WaitingRows:
         return fetch(self.connection, select.format(texts, selected, *order))
 
     def remove(self, dataset: Dataset, where: sql.Composable) -> None:
-        """Move matching rows and their children to the trash."""
+        """Delete the waiting rows that match `where`, and their child rows, keeping a copy until the next cleanup."""
         if not self.count(dataset, where):
             return
         trash = self._create_trash(dataset)
@@ -78,10 +77,10 @@ class WaitingRows:
             self.remove(child, has_removed_parent.format(trash, sql.Identifier(dataset.name), self._link(child)))
 
     def correct(self, dataset: Dataset, assignments: sql.Composable, where: sql.Composable) -> None:
-        """Update matching rows, and keep their old versions in the trash.
+        """Update the waiting rows that match `where`, keeping a copy of their old versions.
 
         Raises:
-            BadArgument: a child would lose its parent, and so could never return. Roll back.
+            BadArgument: A child row would lose its parent, and could then never be put back. The caller must roll back.
         """
         if not self.count(dataset, where):
             return
@@ -209,7 +208,9 @@ def list_action_keys(
 
 @contextmanager
 def reject_bad_sql(operation: str, dataset: Dataset) -> Iterator[None]:
-    """Raise BadArgument if PostgreSQL rejects the owner's condition or assignments."""
+    """Raise BadArgument if PostgreSQL rejects the user's `--where` condition or `--set` assignments in the `with`
+    block.
+    """
     try:
         yield
     except (psycopg2.ProgrammingError, psycopg2.DataError, psycopg2.IntegrityError) as exc:

@@ -1,10 +1,15 @@
-"""The sweep, the only part of the lifecycle that destroys data: superseded copies and leftovers of crashed runs.
+"""The cleanup job ("sweep"), which deletes old copies of moved rows and the leftovers of crashed runs.
 
-Nothing is destroyed merely because it appears unused, or on the ledger's word alone. A superseded copy (trash.py) is
-destroyed when its undo window has ended, nothing refers to it, no restorable backup names it (restore_window.py), and
-its successor has been read here and seen in every region (successors.py). A leftover (lake.py, leftovers.py) is
-destroyed when nothing refers to it and it is older than the grace period, by both the run's clock and the database
-server's. Nothing is destroyed while the stores diverge. Read api.py first.
+This is the only part of the lifecycle that destroys data, and it never relies on Tiering's metadata alone. An old copy
+(trash.py) is only deleted when all of the following are true:
+
+- Its undo window has ended, and nothing refers to it.
+- No restorable backup needs it (restore_window.py).
+- The copy that replaced it has been read here, and has reached every region (successors.py).
+
+A leftover (lake.py, leftovers.py) is deleted when nothing refers to it and it is older than the grace period, by both
+the run's clock and the database server's. Nothing is deleted after a restore until `tiering reconcile` has run. Start
+reading at api.py.
 """
 
 from tiering.lifecycle.sweep.api import run_sweep as run_sweep

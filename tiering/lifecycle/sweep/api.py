@@ -1,4 +1,4 @@
-"""Run the daily cleanup (sweep): safety checks, each dataset's trash and lake, leftovers, then the ledger."""
+"""Run the daily cleanup job, which deletes old copies of moved rows, unused S3 objects and outdated metadata."""
 
 from __future__ import annotations
 
@@ -33,14 +33,15 @@ Job = Callable[[], list[SweepResult]]
 
 
 def run_sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[SweepResult]:
-    """Destroy everything that is no longer needed, and list it. Idempotent and safe to run concurrently.
+    """Delete all old copies and leftovers that are no longer needed, and list them. This is safe to repeat or run
+    concurrently.
 
-    The list also has the copies that are kept beyond their undo window, with the reason. The undo window and the grace
-    period count back from `now`. `actor` is recorded in the audit trail. A dry run only lists.
+    The list also includes the copies that are kept beyond their undo window, with the reason. The undo window and the
+    grace period are counted back from `now`. `actor` is recorded in the audit trail. A dry run only lists.
 
     Raises:
-        NotReconciled: the stores diverge after a restore or failover.
-        TieringError: the first error, after everything else has been swept.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
+        TieringError: The first error that occurred. It is raised after everything else has been cleaned up.
     """
     with begin_operation(stores, Operation.SWEEP, actor, dry_run=dry_run):
         return _sweep_stores(stores, now, actor, dry_run=dry_run)
@@ -99,7 +100,9 @@ def _sweep_stores(stores: Stores, now: datetime, actor: str, *, dry_run: bool) -
 
 
 def _sweep_dataset(run: SweepRun, dataset: Dataset, try_job: Callable[[Job], None]) -> list[SweepResult]:
-    """Destroy a dataset's due trash and lake leftovers, each through `try_job`. Return what is kept."""
+    """Delete a dataset's expired old copies and unused S3 objects, each through `try_job`. Return the copies that are
+    kept.
+    """
     require_definition(run.stores, dataset)
     due_items, kept_results = trash.choose_due_trash(run, dataset)
     if due_items:

@@ -1,4 +1,6 @@
-"""Sweep a dataset's part of the lake: superseded objects, old Iceberg snapshots, and objects that nothing refers to."""
+"""Clean up a dataset's files on S3: replaced Parquet files, old Iceberg snapshots, and objects that nothing refers
+to.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +28,11 @@ log = logging.getLogger(__name__)
 
 
 def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]) -> list[SweepResult]:
-    """Delete the due objects and the leftovers that no unit, open move or live snapshot refers to.
+    """Delete a dataset's replaced and orphaned S3 objects, unless current data, an unfinished move or a snapshot needs
+    them.
 
     Raises:
-        NotFound: a file of the Iceberg table is missing, so what it refers to is unknown. Nothing was deleted.
+        NotFound: An Iceberg metadata file is missing, so it is unknown which objects are in use. Nothing was deleted.
     """
     stores = run.stores
     name = dataset.name
@@ -91,7 +94,9 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
 
 
 def _record_missing_objects(run: SweepRun, records: Sequence[UnitRecord], listing: Mapping[str, ObjectStat]) -> None:
-    """Record the cold units whose object is missing, so that the alert fires without waiting for the next scrub."""
+    """Record which Parquet files are missing from S3, so that the alert fires without waiting for the next full
+    check.
+    """
     for record in records:
         if record.tier is not Tier.COLD:
             continue
@@ -105,7 +110,9 @@ def _record_missing_objects(run: SweepRun, records: Sequence[UnitRecord], listin
 def _doubtful_units(
     run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord], listing: Mapping[str, ObjectStat]
 ) -> list[UnitRecord]:
-    """List the units whose current copy needs a check: warm units, and those with a missing or damaged object."""
+    """List the time ranges whose current copy must be checked before a cleanup: warm ones, and those with a suspect
+    file.
+    """
     with run.stores.warm.transaction("list damaged objects of", dataset.name, read_only=True) as connection:
         damaged = list_damaged(connection)
     sizes = {location: stat.size for location, stat in listing.items() if location not in damaged}
@@ -117,7 +124,7 @@ def _doubtful_units(
 
 
 def _find_locked_objects(stores: Stores, dataset: Dataset, locations: Iterable[str], clock: datetime) -> dict[str, str]:
-    """Return the objects that are under object lock, each with the reason. A later sweep deletes them."""
+    """Return the S3 objects that Object Lock still protects, each with a message. A later cleanup deletes them."""
     if not dataset.lock:
         return {}
     keep_reasons = {}
@@ -129,7 +136,7 @@ def _find_locked_objects(stores: Stores, dataset: Dataset, locations: Iterable[s
 
 
 def _delete_superseded(run: SweepRun, superseded: Sequence[TrashRecord]) -> list[SweepResult]:
-    """Delete the objects that no hold covers, in batches, and list them."""
+    """Delete replaced Parquet files from S3 in batches, except those under legal hold, and list the deleted files."""
     objects = run.stores.objects
     results = []
     for start in range(0, len(superseded), OBJECTS_AT_ONCE):
