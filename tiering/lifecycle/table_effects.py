@@ -1,4 +1,6 @@
-"""The implementations of moves, undo and read copies for PostgreSQL tables. kinds.py imports them lazily."""
+"""The objects that move, undo and temporarily reload the rows of PostgreSQL tables. kinds.py imports this module
+lazily.
+"""
 
 from __future__ import annotations
 

@@ -19,34 +19,39 @@ from tiering.stores.opening import Stores
 
 
 class UndoEffects(Protocol):
-    """The store-specific steps of undoing or cancelling a move. `connection` is the ledger's open transaction."""
+    """The database-specific steps of undoing or cancelling a move, implemented for PostgreSQL and for MongoDB.
+
+    In each method, `connection` is the open transaction in Tiering's metadata database.
+    """
 
     def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Before the undo's transaction begins, run the queries that its locks would block."""
 
     def trash_exists(self, stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveRecord) -> bool:
-        """Return whether the hot or warm store still has a trash item."""
+        """Return whether an old copy that was kept for undo still exists in the hot or warm database."""
 
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-        """Return those of the open moves to the warm tier whose source a delete has emptied and trashed."""
+        """Return the unfinished moves to the warm tier whose source rows have all been removed by `tiering delete`."""
 
     def cancel(self, context: MoveContext, connection: Connection) -> None:
-        """Put back the rows that an open move has taken, and trash the copies that it has made."""
+        """Put back the rows that an unfinished move has taken, and leave the copies that it has made to the cleanup
+        job.
+        """
 
     def recount(self, context: MoveContext, connection: Connection, unit: Unit) -> None:
-        """Correct a warm unit's record after its move was cancelled."""
+        """Correct the recorded row count of a warm time range after its move was cancelled."""
 
     def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
-        """Raise CorruptCopy if the returning copy lacks rows."""
+        """Raise CorruptCopy if the old copy that the undo would restore is missing rows."""
 
     def give_back(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> int:
-        """Return the trashed late rows to where they came from, and count them."""
+        """Put the rows that the undone moves had merged back where they came from, and return their number."""
 
     def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
-        """Trash the present warm copy."""
+        """Take the time range's current warm copy out of use, and keep it until the cleanup job deletes it."""
 
     def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
-        """Make the trashed copy the unit's warm copy."""
+        """Make the old copy that was kept for undo the time range's warm copy again, and return its metadata record."""
 
     def finish(
         self,
@@ -56,4 +61,7 @@ class UndoEffects(Protocol):
         cold: UnitRecord | None,
         items: Sequence[TrashRecord],
     ) -> None:
-        """Make the undo's last ledger updates. `cold` is the restored lake object, if any, and `items` the trash."""
+        """Make the last updates to Tiering's metadata at the end of an undo.
+
+        `cold` is the record of the restored Parquet file, if any. `items` are the time range's old copies.
+        """

@@ -1,4 +1,6 @@
-"""Find the operations that stopped halfway, for queries, `status`, `doctor`, the overview and the alert. Read-only."""
+"""Find operations, such as deletes, that were interrupted halfway, so that queries and status reports can warn of
+them.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +35,6 @@ def _read_stopped_work(stores: Stores, datasets: Collection[Dataset]) -> list[Un
 
 
 def warn_of_stopped_work(stores: Stores, datasets: Iterable[Dataset], warn: Callable[[str], None]) -> None:
-    """Warn of each operation that has left the datasets of a query half changed."""
+    """Call `warn` for each interrupted operation that has left one of these datasets partly changed."""
     for work in list_stopped_work(stores, datasets):
         warn(f"{work.cause}. {work.remedy}")

@@ -1,4 +1,6 @@
-"""Sweep what was never a copy of a unit: stage tables, empty partitions, old read logs and ended sessions."""
+"""The part of the cleanup job that removes unused staging tables, empty partitions, old read logs and expired
+sessions.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ PARTITIONS_AT_ONCE = 50
 
 
 def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
-    """Yield the database, name and size of each stage table that no open move, untier or rehydration uses."""
+    """Yield the database, name and size of each staging table that no unfinished move or other running operation
+    uses.
+    """
     for database in {stores.warm, stores.hot}:
         with database.transaction("list", "stage tables") as connection:
             tables = fetch(
@@ -50,7 +54,7 @@ def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
 
 
 def sweep_stage_tables(stores: Stores, dry_run: bool) -> list[SweepResult]:
-    """Drop the stage tables that nothing uses."""
+    """Drop the staging tables that crashed runs have left behind, and return a result for each table."""
     results = []
     for database, name, size in unused_stage_tables(stores):
         if not dry_run:
@@ -64,7 +68,8 @@ def sweep_stage_tables(stores: Stores, dry_run: bool) -> list[SweepResult]:
 
 
 def sweep_empty_partitions(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) -> list[SweepResult]:
-    """Drop the hot partitions of past units that are empty now and were already empty a grace period ago.
+    """Drop the hot table's partitions for past time ranges that are empty now and were already empty a grace period
+    ago.
 
     Aborted loads and days without trading leave them behind. If a row arrives later, the partition is recreated.
     """
@@ -98,7 +103,10 @@ def sweep_empty_partitions(stores: Stores, dataset: Dataset, now: datetime, dry_
 
 
 def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[SweepResult]:
-    """Drop the chunks of an owner's hypertable that moves have emptied. An owner's empty partitions stay."""
+    """Drop the chunks of the application's TimescaleDB hypertable that are empty because their rows were moved.
+
+    Empty partitions of an application's ordinary partitioned table are not dropped.
+    """
     results = []
     with stores.hot.transaction("list chunks of", dataset.table) as connection:
         chunks = owner_partitions.list_chunks(connection, dataset.table)
@@ -117,7 +125,9 @@ def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[Sweep
 
 
 def sweep_read_logs(stores: Stores, now: datetime, dry_run: bool) -> list[SweepResult]:
-    """Delete the expired read logs and models of preloading, except for those in use."""
+    """Delete the expired S3 objects with query logs and trained models for cache preloading, except for models still in
+    use.
+    """
     listing = [stat for prefix in (reads.LOG_PREFIX, reads.MODEL_PREFIX) for stat in stores.objects.list(prefix)]
     old_objects = [stat for stat in listing if stat.modified_at < now - reads.LOG_RETENTION]
     if not old_objects:
@@ -138,7 +148,7 @@ def sweep_read_logs(stores: Stores, now: datetime, dry_run: bool) -> list[SweepR
 
 
 def sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[SweepResult]:
-    """Remove the sessions that have expired by both the run's clock and the system clock. Reads already skip them."""
+    """Delete the expired user sessions from Redis. A session must have expired by both `now` and the system clock."""
     if stores.heat.url is None:
         return []
     try:

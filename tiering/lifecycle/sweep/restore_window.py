@@ -1,6 +1,6 @@
-"""Keep replaced lake objects for as long as a database restored from a backup could refer to them.
+"""Decide how long the cleanup job must keep a replaced Parquet file because a restored database could refer to it.
 
-Replaced tables need no such protection, because they are in the same backup as the ledger.
+Replaced PostgreSQL tables need no such protection, because they are in the same backup as Tiering's metadata.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from tiering.stores.ports import ObjectStat
 
 
 def restorable_until(policies: Policies, item: TrashRecord, *, has_backups: bool = True) -> datetime:
-    """Return the time until which a trash item must be kept because a restored database might need it."""
+    """Return the time until which a replaced copy must be kept, because a database restored from a backup might refer
+    to it.
+    """
     if item.store != "lake":
         return item.trashed_at
     own_window = policies.backup_window if has_backups else timedelta()
@@ -31,7 +33,9 @@ def restorable_until(policies: Policies, item: TrashRecord, *, has_backups: bool
 
 
 def has_database_backups(stores: Stores) -> bool:
-    """Return whether the vault has a backup of PostgreSQL. True if this process cannot list the vault."""
+    """Return whether the backup repository has a PostgreSQL backup. If the repository cannot be listed, assume that it
+    has.
+    """
     try:
         vault = stores.open_backups(TIMEOUT_SECONDS)
         return vault is None or any(vault[0].list(f"catalogue/{StoreName.POSTGRESQL}/"))
@@ -40,7 +44,7 @@ def has_database_backups(stores: Stores) -> bool:
 
 
 def find_needed_by_backups(stores: Stores, items: Sequence[TrashRecord], now: datetime) -> dict[TrashRecord, str]:
-    """Return the trashed lake objects that a backup older than the restore window may need, with the reasons.
+    """Return the replaced Parquet files that a backup older than the restore window may refer to, each with the reason.
 
     The restore window is not enough: a dump cannot replay WAL, and retention keeps the last dumps at any age.
     pgBackRest's backups count too, because its own retention may be longer than the policy says. So do weekly,
@@ -69,9 +73,10 @@ def find_needed_by_backups(stores: Stores, items: Sequence[TrashRecord], now: da
 def _find_named_by_full_backups(
     stores: Stores, objects: Sequence[TrashRecord], records: Sequence[ObjectStat]
 ) -> dict[TrashRecord, str]:
-    """Return the trashed objects that were in use during a full backup, each with the reason to keep it.
+    """Return the replaced Parquet files that were in use while a full backup was taken, each with the reason to keep
+    it.
 
-    An object that was created and replaced between two backups is not needed.
+    A file that was created and replaced between two backups is not needed.
     """
     with stores.warm.transaction("read the age of", "superseded objects", read_only=True) as connection:
         created_at = read_creation_times(connection, [item.location for item in objects])

@@ -1,4 +1,6 @@
-"""What the parts of a sweep share: its clocks, its result, and the transaction in which trash is destroyed."""
+"""Classes that all parts of the cleanup job (`tiering sweep`) share: the settings of one run and the result for one
+item.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,15 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 OBJECTS_AT_ONCE = 200
-"""Objects deleted per hold check. This bounds how long placing a hold can wait."""
+"""The number of objects deleted between two checks for legal holds. This limits how long placing a hold can wait."""
 
 
 @dataclass(frozen=True, slots=True)
 class SweepResult:
-    """What the sweep did with one item, and why: deleted it (or would, in a dry run), or kept it (`is_kept`)."""
+    """What the cleanup job did with one table, file or other item, and why.
+
+    The item was kept if `is_kept` is true. Otherwise it was deleted, or would have been deleted without the dry run.
+    """
 
     store: str
     location: str
@@ -34,18 +39,18 @@ class SweepResult:
 
     @classmethod
     def kept(cls, store: str, location: str, reason: str) -> SweepResult:
-        """Describe an item that is kept."""
+        """Create the result for an item that the cleanup job did not delete, with the reason."""
         return cls(store, location, 0, f"kept: {reason}", True)
 
 
 @dataclass(frozen=True, slots=True)
 class SweepRun:
-    """The context that all parts of one sweep share: the stores, the times, the actor and the dry-run flag.
+    """The connections and settings of one run of the cleanup job.
 
     Attributes:
-        now: the time that the caller gave, which may be in the future.
-        clock: the earlier of `now` and the database server's time. Leftovers and `keep_until` are measured by
-            this clock, so that a wrong `now` cannot shorten their protection.
+        now: The time that the caller gave, which may be in the future.
+        clock: The earlier of `now` and the database server's time. The age of leftovers and `keep_until` dates are
+            compared with this time, so that a wrong `now` cannot delete data early.
     """
 
     stores: Stores
@@ -55,19 +60,21 @@ class SweepRun:
     dry_run: bool
 
     def guard_destruction(self, needs: Collection[str] = ()) -> None:
-        """Check and advance the high-water marks, so that a ledger restored to before this point is noticed.
+        """Check that no database or bucket was restored unnoticed, before the cleanup job deletes data.
 
-        `needs` names the stores, besides the lake, whose marks must be checked.
+        This also advances the restore detection markers, so that restoring Tiering's metadata to an earlier time is
+        noticed. The marker on S3 is always checked, and `needs` names further databases to check. A dry run does
+        nothing.
         """
         if not self.dry_run:
             marks.guard_move(self.stores, "sweep", {LAKE, *needs}, advances=True)
 
     @contextmanager
     def claim_trash(self, items: Sequence[TrashRecord]) -> Iterator[tuple[Connection, list[TrashRecord]]]:
-        """Yield a ledger transaction, and the items that no hold covers and no undo or other sweep has taken.
+        """Lock old copies for deletion, and yield the metadata transaction and the copies that may be deleted.
 
-        Destroy them inside the block: until it ends, no hold can be placed and no undo can use them. A hold is
-        therefore either seen, or placed after the destruction.
+        Copies that are under legal hold, or that an undo or another cleanup run is using, are left out. Delete the
+        copies inside the `with` block: until it ends, nobody can place a legal hold on them or use them for an undo.
         """
         with self.stores.warm.transaction("sweep", items[0].location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             holds = lock_dataset_holds(self.stores, connection, require_dataset(self.stores, items[0].dataset))

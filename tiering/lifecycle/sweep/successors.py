@@ -1,8 +1,4 @@
-"""Verify a unit's current copy (the successor) in its store before the sweep deletes an older copy.
-
-After a restore or failover, the ledger may refer to a copy that does not exist, so the older copy is the only one. It
-is also the only intact copy if the successor is damaged, so this region's object is read in full.
-"""
+"""x"""
 
 from __future__ import annotations
 
@@ -26,7 +22,11 @@ from tiering.stores.ports import Bucket
 
 
 def check_successors(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    """Map the start of each unit whose current copy is missing or damaged to the problem. Skip expired units."""
+    """Check the current copies of these time ranges, and return a description of each missing or damaged copy by start
+    time.
+
+    Expired time ranges are skipped.
+    """
     kind = kind_of(dataset)
     if not dataset.has_rows:  # only expired files are trashed
         return {}
@@ -47,9 +47,10 @@ def _check_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) 
 
 
 def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    """Check each unit's object, and the Iceberg files through which it is read, here and in every other region.
+    """Check that the Parquet files of these time ranges and the Iceberg metadata exist in every region. Return the
+    problems.
 
-    The catalog replicates faster than the lake's objects, so a failover can leave it pointing to files that never came.
+    The Iceberg catalog replicates faster than S3 objects, so after a failover it can point to files that never arrived.
     """
     buckets: Mapping[str, Bucket] = {"": stores.objects, **stores.open_mirrors()}
 
@@ -76,7 +77,11 @@ def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitR
 def _build_table_check(
     stores: Stores, dataset: Dataset, object_problem: Callable[..., str | None], pool: ThreadPoolExecutor
 ) -> Callable[[str], str | None]:
-    """Read the Iceberg table once, and return a function that says why an object cannot be read through it."""
+    """Read the Iceberg table's file list, and return a function that says why a Parquet file is unreadable through the
+    table.
+
+    The function returns None for a readable file.
+    """
     try:
         problem = next(filter(None, pool.map(object_problem, stores.lake.current_metadata(dataset.name))), None)
         published = {file.location for file in stores.lake.files(dataset.name)}

@@ -1,4 +1,8 @@
-"""Choose the superseded copies that are due, and destroy tables, documents and files. lake.py destroys lake objects."""
+"""The part of the cleanup job that deletes old copies of moved data (the "trash") once they are no longer needed for
+undo.
+
+This module deletes tables, MongoDB documents and expired files. Parquet files are deleted in lake.py.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +41,11 @@ log = logging.getLogger(__name__)
 
 
 def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord], list[SweepResult]]:
-    """Split the trash whose undo window has ended into items to delete and items to keep.
+    """Split the old copies whose undo window has ended into copies to delete and copies to keep, with the reasons for
+    keeping.
 
-    Items under legal hold are in neither list.
-
-    A hold also protects superseded copies, which may contain other values than their successor.
+    Copies under legal hold are in neither list. A hold covers old copies too, because they may contain other values
+    than the current copy.
     """
     stores = run.stores
     old_items = stores.ledger.trash(dataset.name, before=subtract_span(run.now, stores.policies.undo_window))
@@ -76,7 +80,7 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
 def _find_retained_items(
     run: SweepRun, dataset: Dataset, items: Sequence[TrashRecord], in_use: Collection[str]
 ) -> dict[TrashRecord, str]:
-    """Return the items that are kept until a date after their undo window, each with the reason."""
+    """Return the old copies that must be kept beyond their undo window, such as for a backup, each with the reason."""
     policies = run.stores.policies
     retained_items = {}
     restorable = [item for item in items if item.location not in in_use and restorable_until(policies, item) > run.now]
@@ -102,10 +106,11 @@ def _find_retained_items(
 def _incomplete_copy_reason(
     run: SweepRun, dataset: Dataset, item: TrashRecord, record: UnitRecord | None
 ) -> str | None:
-    """Return why a warm unit's trashed hot documents are kept, or None if they are not.
+    """Return the reason to keep the old hot copy of MongoDB documents because their warm copy is incomplete, or else
+    None.
 
-    They are kept if the unit has fewer documents than were moved there. The missing ones may have been deleted on
-    purpose, so this ends after `UNUSUAL_KEEP`.
+    The warm copy is incomplete if it has fewer documents than were moved there. The missing documents may have been
+    deleted on purpose, so the old copy is kept only for `UNUSUAL_KEEP`.
     """
     until = item.trashed_at + UNUSUAL_KEEP
     if not item.is_in_hot_mongo or record is None or record.tier is not Tier.WARM or until <= run.now:
@@ -118,7 +123,9 @@ def _incomplete_copy_reason(
 def destruction_jobs(
     run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
 ) -> Iterator[Callable[[], list[SweepResult]]]:
-    """Yield a function that deletes each due trash table, unit of files or trash collection."""
+    """Yield one function for each old table, MongoDB collection or range of files that is due. Calling the function
+    deletes it.
+    """
     by_collection: dict[DocumentLocation, list[TrashRecord]] = {}
     for item in due_items:
         if run.dry_run and item.store != "lake":
@@ -140,7 +147,7 @@ def _to_sweep_results(items: Sequence[TrashRecord]) -> list[SweepResult]:
 
 
 def record_reclaimed(run: SweepRun, connection: Connection, items: Sequence[TrashRecord]) -> list[SweepResult]:
-    """Record in the ledger that these trash items were deleted, and return them as sweep results."""
+    """Record in Tiering's metadata that these old copies were deleted, and return a cleanup result for each copy."""
     for item in items:
         trash.mark_reclaimed(connection, item, run.actor)
         log.info("reclaimed location=%s bytes=%d", item.location, item.size_bytes)
@@ -173,7 +180,9 @@ def _drop_hot_table(run: SweepRun, item: TrashRecord) -> None:
 
 
 def _drop_warm_range(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
-    """Destroy a unit's range of the warm collection, unless readers use it again or a move is writing to it."""
+    """Delete a time range's outdated documents from the warm collection, unless the range is in use again or being
+    written.
+    """
     location = DocumentLocation.parse(item.location)
     span = location.span
     assert span is not None, "the warm collection is trashed by range"
@@ -196,7 +205,9 @@ def _drop_warm_range(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list
 def _drop_collection(
     run: SweepRun, dataset: Dataset, location: DocumentLocation, items: Sequence[TrashRecord]
 ) -> list[SweepResult]:
-    """Drop a trash collection or, while other units still need it, delete the ranges of these items."""
+    """Drop a MongoDB collection of old copies. If it still holds other copies, delete only the time ranges of these
+    items.
+    """
     documents = database_of(run.stores, location)
     collection = location.collection
     with run.claim_trash(items) as (connection, claimed_items):
@@ -218,7 +229,9 @@ def _drop_collection(
 
 
 def _drop_files(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
-    """Delete the objects of an expired unit in batches. An object that has been overwritten since is kept."""
+    """Delete the S3 objects of an expired time range in batches. An object that was overwritten after the expiry is
+    kept.
+    """
     files = run.stores.files
     end = _unit_end(run, dataset, item)
     while True:

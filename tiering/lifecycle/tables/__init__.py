@@ -1,4 +1,4 @@
-"""The transitions of PostgreSQL tables. Each module has one function per step of a move."""
+"""The moves of PostgreSQL rows between tiers. Each kind of move is a class with one method per step."""
 
 from lazy_loader import attach_stub
 

@@ -1,17 +1,19 @@
-"""Move a unit's compressed chunks from the owner's hypertable directly to the lake.
+"""Move compressed TimescaleDB chunks from the application's hypertable directly to Parquet on S3, skipping the warm
+tier.
 
-The seal copies them to a compressed stage table, and records their fingerprint and a stamp. The lake file is written
-from that copy, so its verification covers both. The commit locks the hypertable, compares the stamp, and drops the
-chunks; the copy becomes their trash. Until then the application reads and writes them as usual: new rows stay behind as
-late rows, and any other change cancels the move.
+The first step copies the chunks to a compressed staging table. It records their checksum, and a stamp that changes when
+the chunks change. The Parquet file is written from that copy, so verifying the file covers both. The commit locks the
+hypertable, compares the stamp and drops the chunks. The staging table is then kept for undo.
 
-The move is a `MoveKind.HOT_TO_COLD`, like a direct move of documents (documents/hot_to_cold.py).
+Until the commit, the application reads and writes the chunks as usual. New rows stay behind for a later merge, and any
+other change cancels the move. The move is a `MoveKind.HOT_TO_COLD`, like a direct move of documents
+(documents/hot_to_cold.py).
 
 Rejected alternatives:
 
-- `freeze_chunk` as the fence: the application's writes and pg_dump would fail, also for as long as a worker is down.
-- Dropping without a copy: the lake file would be the only one before the sweep has found it in every region.
-- A plain table as the trash: it has several times the chunk's size.
+- Blocking writes with `freeze_chunk`: the application's writes and pg_dump would fail, also while a worker is down.
+- Dropping without a copy: the Parquet file would be the only copy before it is known to exist in every region.
+- Keeping an uncompressed table for undo: it has several times the chunk's size.
 """
 
 from __future__ import annotations
@@ -52,7 +54,9 @@ from tiering.stores.progress import Progress
 
 
 def exports_chunks(context: MoveContext) -> bool:
-    """Return whether a move exports whole hypertable chunks. The answer is fixed once the seal step has run."""
+    """Return whether a move exports whole TimescaleDB chunks directly to Parquet. The answer is fixed after its first
+    step.
+    """
     if context.record.transition is not Transition.HOT_TO_WARM:
         return False
     if context.record.state is State.PLANNED:
@@ -61,10 +65,15 @@ def exports_chunks(context: MoveContext) -> bool:
 
 
 class ChunkExport(SinglePassTransitionEffects):
-    """Exports the chunks of one unit. Each step raises SourceChanged if its copy is out of date."""
+    """The steps of a move that exports one time range's compressed TimescaleDB chunks to a Parquet file.
+
+    A step raises SourceChanged if the chunks have changed since they were copied.
+    """
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Copy the chunks to a stage table, and record their fingerprint and a stamp that reveals later changes."""
+        """Copy the chunks to a staging table, and record their checksum and a stamp that reveals later changes to the
+        chunks.
+        """
         stores = context.stores
         dataset = context.dataset
         copy = _copy_of(context)
@@ -106,11 +115,13 @@ class ChunkExport(SinglePassTransitionEffects):
         return validate_and_export(context, _copied_rows(context), context.dataset.table)
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Export the rows without validation."""
+        """Export the rows to a Parquet file on S3, without running the data quality checks."""
         return lake_file.write_object(context, _copied_rows(context), context.stored_columns())
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Read the whole object back, and compare it with the fingerprint that PostgreSQL computed of the chunks."""
+        """Read the uploaded Parquet file back, and compare its checksum with the one that PostgreSQL computed from the
+        chunks.
+        """
         source = fingerprint_from_json(context.record.details.copied_fingerprint)
         assert source is not None, "the seal has recorded it"
         with context.commit() as connection:
@@ -122,7 +133,9 @@ class ChunkExport(SinglePassTransitionEffects):
         return context.mark_verified(details=LakeFileDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Publish the object, drop the chunks and trash their copy, in one transaction."""
+        """In one transaction, add the Parquet file to the Iceberg table, drop the chunks, and keep their copy for
+        undo.
+        """
         dataset = context.dataset
         stamp = context.record.chunk_export.chunks_stamp
         copy = _copy_of(context)
@@ -156,7 +169,9 @@ def _require_chunks(context: MoveContext, connection: Connection) -> list[Chunk]
 
 
 def _require_current_copy(context: MoveContext, connection: Connection, stamp: str) -> list[Chunk]:
-    """Return the unit's chunks; SourceChanged unless every row of the copy is still in them as it was copied."""
+    """Return the time range's chunks. Raise SourceChanged if a row in them was changed or deleted after it was
+    copied.
+    """
     copy = _copy_of(context)
     chunks = _require_chunks(context, connection)
     if copy.read_stamp(connection, chunks) != stamp or copy.has_outdated_row(connection, chunks):
@@ -167,7 +182,7 @@ def _require_current_copy(context: MoveContext, connection: Connection, stamp: s
 
 
 def _copy_pieces(context: MoveContext, chunks: Sequence[Chunk]) -> Fingerprint:
-    """Copy the chunks' rows to the stage table in short transactions, and return the source rows' fingerprint."""
+    """Copy the chunks' rows to the staging table in short transactions, and return the checksum of the source rows."""
     stores = context.stores
     dataset = context.dataset
     subject = str(context.unit)

@@ -1,4 +1,4 @@
-"""Find the rows in a lake file that share a key or a unique value with the rows of a PostgreSQL table.
+"""Find the rows in a Parquet file that share a key or a unique value with the rows of a PostgreSQL table.
 
 Pass a dedicated connection, because these functions commit and roll back on it.
 """
@@ -21,7 +21,7 @@ from tiering.stores.postgres.unique_indexes import UniqueIndex, count_shared_val
 
 
 def find_positions(connection: Connection, rewrite: FileRewrite, table: str) -> BitSet:
-    """Return the positions of the lake file's rows whose key also occurs in `table`."""
+    """Return the row numbers of the Parquet file's rows whose key also occurs in the PostgreSQL table `table`."""
     if rewrite.dataset.append_only:
         return BitSet(rewrite.row_count)
     has_key = sql.SQL("EXISTS (SELECT FROM {} l WHERE {})").format(
@@ -33,7 +33,7 @@ def find_positions(connection: Connection, rewrite: FileRewrite, table: str) -> 
 def find_matching_positions(
     connection: Connection, rewrite: FileRewrite, table: str, condition: sql.Composable, names: Sequence[str], like: str
 ) -> BitSet:
-    """Return the positions of the lake file's rows that satisfy a SQL condition on the alias `r`.
+    """Return the row numbers of the Parquet file's rows that satisfy a SQL condition, in which the row is called `r`.
 
     Only rows whose key may occur in `table` are tested.
 
@@ -51,12 +51,12 @@ def find_matching_positions(
 
 
 def select_positions(positions: BitSet) -> RowSelector:
-    """Select the rows at these positions."""
+    """Return a function that selects, from each batch of a Parquet file, the rows with these row numbers."""
     return lambda batch, first: positions.mask(np.arange(first, first + batch.num_rows))
 
 
 def count_conflicts(connection: Connection, rewrite: FileRewrite, table: str, index: UniqueIndex) -> int:
-    """Count the unique index values that occur both in `table` and in lake rows that `table` does not replace."""
+    """Count the values of a unique index that occur both in `table` and in the Parquet file's rows with other keys."""
     dataset = rewrite.dataset
     definition = f"{index.values} {index.condition}"
     columns = [c for c in rewrite.columns if c.name in dataset.key or mentions_name(definition, c.name)]
@@ -76,9 +76,9 @@ def _load_candidates(
     equal_columns: Sequence[Column],
     like: str,
 ) -> Iterator[str]:
-    """Load into PostgreSQL, chunk by chunk, the lake rows that may match `table` on `equal_columns`.
+    """Load into PostgreSQL, in chunks, the Parquet file's rows that may match a row of `table` on `equal_columns`.
 
-    Only `columns` are loaded. Each item is the name of the table that holds the chunk.
+    Only `columns` are loaded. For each chunk, yield the name of the table that holds it.
     """
     narrow = read_row_filter(connection, table, equal_columns)
     connection.commit()  # no transaction stays open while the file is read

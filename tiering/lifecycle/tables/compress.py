@@ -1,6 +1,6 @@
-"""COMPRESS: replace a warm unit's rows with their compressed form, behind the same view.
+"""The move that compresses one time range of a warm PostgreSQL table. Queries read the result through the same view.
 
-A later merge reverses this: it reads the compressed copy as rows and replaces it with an uncompressed one.
+If new rows are later merged into the time range, the compressed copy is replaced with an uncompressed one.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from tiering.stores.warm.segments import Segments, analyze_segments, append_segm
 COMPRESS_BYTES = 512 << 20
 """The bytes of rows compressed per transaction.
 
-No segment spans two transactions, so a smaller size would compress less well.
+A group of rows that is compressed together cannot span two transactions, so a smaller size would compress less well.
 """
 
 
 class TableCompression(TransitionEffects):
-    """Replaces a warm partition by its compressed form."""
+    """The steps of a move that replaces a partition of the warm table with a compressed copy."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the source. A warm partition has rejected writes since it was created."""
+        """Record the partition's name, size and row count in the move. The partition is already read-only."""
         unit = context.unit_record(Tier.WARM)
         with context.stores.warm.transaction("measure", str(context.unit)) as connection:
             size = partitions.size_bytes(connection, unit.location) or unit.size_bytes
@@ -51,9 +51,9 @@ class TableCompression(TransitionEffects):
         )
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Write the compressed copy, either beside the rows or in place, depending on the engine.
+        """Compress the partition's rows, either into a new table or in place, depending on the warm storage engine.
 
-        The rows are fingerprinted first, because compressing in place leaves no source to read afterwards.
+        The rows' checksum is computed first, because compressing in place leaves no original to read afterwards.
         """
         require_converted(context.stores, context.dataset, [ChangeKind.TEXT])
         stores = context.stores
@@ -70,7 +70,7 @@ class TableCompression(TransitionEffects):
         return context.advance_and_commit(State.COPIED, target=target, bytes_after=size, details=details)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Compare the decompressed copy with the fingerprint that was taken before compression."""
+        """Read the compressed copy, and compare its checksum with the one that was computed before compression."""
         columns = context.stored_columns()
         subject = str(context.unit)
         stores = context.stores
@@ -99,7 +99,7 @@ class TableCompression(TransitionEffects):
         return context.advance_and_commit(State.VERIFIED, row_count=source.row_count, details=details)
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Replace the rows with the compressed copy."""
+        """Replace the uncompressed partition with the compressed copy, and keep the old table, if any, for undo."""
         unit = context.unit_record(Tier.WARM)
         with context.commit() as connection:
             trash = partitions.trash_table(context.unit, context.record.move_id, "rows")
@@ -124,7 +124,9 @@ class TableCompression(TransitionEffects):
 
 
 def _write_segments(context: MoveContext, rows: sql.Composable, columns: tuple[Column, ...]) -> str:
-    """Write the unit's segments to a stage table, a piece at a time, and return its name."""
+    """Write the rows in compressed groups (segments) to a staging table, in several transactions. Return the table's
+    name.
+    """
     stage = create_stage(context, partitions.stage_table(context.unit, "packed"), is_compressed=True)
     split = split_relation(context.stores.warm, rows, str(context.unit), COMPRESS_BYTES)
     next_number = 0
@@ -144,7 +146,7 @@ def _write_segments(context: MoveContext, rows: sql.Composable, columns: tuple[C
 
 
 def _compress_in_place(context: MoveContext, source: Fingerprint, columns: tuple[Column, ...]) -> str:
-    """Compress and compare in one transaction, so that a difference rolls the compression back."""
+    """Compress a partition in place and verify its checksum in the same transaction, so that a mismatch rolls back."""
     stores = context.stores
     dataset = context.dataset
     record = context.unit_record(Tier.WARM)

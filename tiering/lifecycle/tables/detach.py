@@ -1,16 +1,15 @@
-"""Take a unit out of a user's partitioned table (the seal step), blocking writers as briefly as possible.
+"""The first step of a move from the application's partitioned table: take one time range out and make it read-only.
 
-A partition is detached and renamed. Rows that have no partition leave the default one in batches.
+The time range's partition is detached and renamed. Rows without a partition of their own leave the default partition in
+batches. Writers are blocked as briefly as possible: the step first takes `SHARE UPDATE EXCLUSIVE`, which makes
+autovacuum yield, and then tries the exclusive locks for 40 ms at a time. So no partition can be detached from a table
+that always has a longer transaction open.
 
-A seal first takes `SHARE UPDATE EXCLUSIVE`, which makes autovacuum yield, and then tries the exclusive locks for 40 ms
-at a time. A table that always has a longer transaction open cannot give up a partition.
+A policy with only `warm_to_cold` results in two ordinary moves, so undo and recovery need no special case. The Iceberg
+table is unpartitioned, because a local month spans two UTC months.
 
-`warm_to_cold` alone is two ordinary moves, so undo and recovery need no new case. The Iceberg table is unpartitioned,
-because a local month spans two UTC months.
-
-Rejected alternatives:
-
-- `DETACH PARTITION CONCURRENTLY`: it excludes a default partition, so late writes would fail.
+`DETACH PARTITION CONCURRENTLY` is not used, because it rules out a default partition, so writes to a moved time range
+would fail.
 """
 
 from __future__ import annotations
@@ -40,9 +39,10 @@ Columns = list[tuple[int, str, str, bool]]
 
 
 def seal_partition(context: MoveContext) -> MoveRecord:
-    """Move a unit's rows from the user's partitioned table into a read-only holding (sealed) table.
+    """Move one time range's rows from the application's partitioned table into a read-only holding table.
 
-    Even a merge may find a partition to detach, if the user has created the partition again.
+    A merge of newly written rows may also find a partition to detach, if the application has created the partition
+    again.
     """
     hot = context.stores.hot
     dataset = context.dataset
@@ -88,7 +88,10 @@ def seal_partition(context: MoveContext) -> MoveRecord:
 
 
 def follow_migration(stores: Stores, dataset: Dataset) -> Columns:
-    """Apply the hot table's latest column changes to Tiering's tables. Return the columns for `require_unaltered`."""
+    """Apply the hot table's latest column changes to Tiering's own tables for the dataset.
+
+    Return the hot table's columns, so that `require_unaltered` can later detect further changes.
+    """
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns = partitions.numbered_columns(connection, dataset.hot_table)
         layout = record_layout(stores, dataset)
@@ -109,7 +112,9 @@ def require_unaltered(connection: Connection, dataset: Dataset, columns: Columns
 
 
 def record_partition(context: MoveContext, partition: str) -> None:
-    """Record a partition's name and definition before it is detached, so that an untier can recreate it."""
+    """Record a partition's name and definition before it is detached, so that `tiering untier` can recreate the
+    partition.
+    """
     field_ids = {column.name: column.field_id for column in context.columns()}
     with context.stores.hot.transaction("describe", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         definition = partition_record.read_definition(connection, partition, field_ids)
@@ -117,7 +122,9 @@ def record_partition(context: MoveContext, partition: str) -> None:
 
 
 def _prepare_partition(context: MoveContext, partition: str) -> None:
-    """Validate the partition's bounds, so that it need not be scanned while writers wait."""
+    """Add and validate a CHECK constraint for the partition's bounds, so that no scan is needed later while writers
+    wait.
+    """
     with context.stores.hot.transaction("seal", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_briefly(connection, partition)
         if not partitions.add_bounds_check(connection, partition, context.unit, context.dataset):
@@ -128,7 +135,10 @@ def _prepare_partition(context: MoveContext, partition: str) -> None:
 
 
 def _take_partition(context: MoveContext, partition: str, table: str) -> None:
-    """Turn a partition into the sealed `table`. Without a partition, fill `table` from the default partition."""
+    """Detach a partition, and turn it into the read-only holding table `table`.
+
+    If `partition` is empty, create `table` and move the time range's rows into it from the default partition.
+    """
     dataset = context.dataset
     unit = context.unit
     sealed = partitions.sealed_parent(context.dataset.name)
@@ -161,7 +171,7 @@ def _take_partition(context: MoveContext, partition: str, table: str) -> None:
 
 
 def _update_late_guard(context: MoveContext, connection: Connection, table: str) -> None:
-    """Register a sealed table's rows with the triggers that check late writes to the default partition."""
+    """Tell the triggers that check writes to already moved time ranges about the rows in this holding table."""
     if context.record.transition is Transition.HOT_TO_WARM:
         late_guard.add_units(connection, context.dataset, [(context.unit.begin, context.unit.end)], table)
         # Release the lock of `add_units`: other seals need it, and the next statement may scan the table.

@@ -1,8 +1,9 @@
-"""HOT_TO_WARM for tables: hand a sealed unit over to the warm tier.
+"""Move one time range of a PostgreSQL table from the hot tier to the warm tier.
 
-With one database, the commit detaches the partition and attaches it to the warm table; no row is copied. With two, the
-rows are streamed into a stage table, which is verified by fingerprint and becomes the warm partition. The hot copy is
-then retired in a separate transaction; until then, readers deduplicate by key.
+If both tiers are in one database, the commit detaches the partition and attaches it to the warm table, so no row is
+copied. With two databases, the rows are streamed into a staging table, which is verified by checksum and becomes the
+warm partition. The hot copy is then set aside in a separate transaction. Until then, queries remove the duplicates by
+key.
 """
 
 from __future__ import annotations
@@ -26,17 +27,20 @@ from tiering.stores.postgres.pieces import split_relation
 
 
 class TableHotToWarm(CheckedTransitionEffects):
-    """Moves a partition or an ordinary table's rows to the warm table."""
+    """The steps of a move that takes one time range of a PostgreSQL table from the hot tier to the warm tier."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Take the unit out of the hot table. Waits for writes in progress; later ones become late rows."""
+        """Take the time range's rows out of the hot table and make them read-only.
+
+        This waits for writes in progress. Rows that are written afterwards stay in the hot table until a later merge.
+        """
         context.columns()  # raises on an incompatible type change before anything has moved
         require_converted(context.stores, context.dataset, tuple(ChangeKind))
         require_supported_values(context)
         return sealer_of(context.stores, context.dataset).seal_unit(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:
-        """Validate the sealed rows with one scan in the hot database."""
+        """Run the data quality checks on the rows being moved, with one scan in the hot database."""
         require_converted(context.stores, context.dataset, [ChangeKind.TEXT])
         source = context.record.source
         dataset = context.dataset
@@ -51,7 +55,9 @@ class TableHotToWarm(CheckedTransitionEffects):
         )
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""
+        """Stream the rows into a staging table in the warm database. If both tiers share a database, nothing is
+        copied.
+        """
         if context.stores.is_one_database:
             return context.advance_and_commit(State.COPIED, target=partitions.warm_partition(context.unit))
         stage = partitions.stage_table(context.unit, "rows")
@@ -59,7 +65,9 @@ class TableHotToWarm(CheckedTransitionEffects):
         return context.advance_and_commit(State.COPIED, target=stage, row_count=rows)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Compare the fingerprints that the two databases compute. With one database, the copy is the source."""
+        """Compare the checksums of the source rows and their copy. If both tiers share a database, there is no copy to
+        verify.
+        """
         if context.stores.is_one_database:
             return context.advance_and_commit(State.VERIFIED)
         columns = context.columns()
@@ -76,7 +84,7 @@ class TableHotToWarm(CheckedTransitionEffects):
         return context.mark_verified(row_count=source.row_count)
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Make the warm copy authoritative."""
+        """Attach the rows to the warm table and record the time range as warm, in one transaction."""
         with context.commit() as connection:
             table = context.record.target
             if context.stores.is_one_database:
@@ -98,7 +106,7 @@ class TableHotToWarm(CheckedTransitionEffects):
 
 
 def create_stage(context: MoveContext, table: str, *, is_compressed: bool = False) -> Stage:
-    """Create an empty stage table in the warm database, which only the holder of the move's lease can fill."""
+    """Create an empty staging table in the warm database. Writes to it fail once this process loses the move's lock."""
     stores = context.stores
     name = context.dataset.name
     parent = partitions.compressed_parent(name) if is_compressed else partitions.warm_parent(name)
@@ -109,14 +117,17 @@ def create_stage(context: MoveContext, table: str, *, is_compressed: bool = Fals
 
 
 def copy_to_stage(context: MoveContext, source: str, stage: str) -> int:
-    """Stream a sealed table into a new stage table of the warm database, and return the row count."""
+    """Stream a table from the hot database into a new staging table in the warm database, and return the row count."""
     columns = context.columns()
     split = split_relation(context.stores.hot, identifier(source), str(context.unit))
     return create_stage(context, stage).stream_pieces(split, columns)
 
 
 def retire_source(context: MoveContext) -> None:
-    """Move a committed move's sealed table to the trash, if hot and warm are separate databases. Idempotent."""
+    """After a move has committed, set its source table in the hot database aside for undo and later cleanup.
+
+    This is needed only if the hot and warm tiers are separate databases. It is safe to repeat.
+    """
     if context.stores.is_one_database or context.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
         return
     # Once a move has been undone, a sealed table with its source's name belongs to a later move.
@@ -128,7 +139,9 @@ def retire_source(context: MoveContext) -> None:
 
 
 def trash_sealed_table(connection: Connection, dataset: str, source: str, trash: str) -> None:
-    """Move a sealed table to the trash schema, if it is still attached."""
+    """Detach a holding table so that queries no longer read it, and rename it to `trash`. Do nothing if it is not
+    attached.
+    """
     sealed = partitions.sealed_parent(dataset)
     # Lock before checking: two runs may retire the same copy.
     partitions.lock_table(connection, sealed, "ACCESS EXCLUSIVE")

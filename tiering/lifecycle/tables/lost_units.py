@@ -1,4 +1,4 @@
-"""Find the warm units whose table somebody has dropped or emptied. It reads one row of each."""
+"""Detect tables of the warm tier that somebody has dropped or emptied. The check reads one row of each table."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from tiering.stores.postgres import partitions
 
 
 def find_lost_units(stores: Stores, records: Iterable[UnitRecord]) -> Iterator[UnitRecord]:
-    """Yield the warm units that have rows in the ledger, but none in their table."""
+    """Yield the warm time ranges whose table is missing or empty, although Tiering's metadata says that they have
+    rows.
+    """
     for record in records:
         if record.tier is not Tier.WARM or not record.row_count or _has_rows(stores, record.location):
             continue

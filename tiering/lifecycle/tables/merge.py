@@ -1,8 +1,8 @@
-"""MERGE for tables: apply late rows to a warm or cold unit, which produces the unit's next generation.
+"""Merge "late" rows, which were written after their time range was moved, into its warm table or Parquet file.
 
-The merged unit is built beside the old copy (copy-on-write) and swapped in with one transaction, so a reader always
-sees each key exactly once. A late row replaces the older row with the same key. An expired unit that the policy
-no longer expires becomes warm again, with its late rows alone.
+The merged copy is built beside the old copy and swapped in with one transaction, so a query always sees each key
+exactly once. A late row replaces the older row with the same key. If the time range had expired but the policy no
+longer expires it, it becomes warm again and contains only the late rows.
 """
 
 from __future__ import annotations
@@ -58,21 +58,25 @@ from tiering.stores.warm.rehydrate import drop_read_copy
 
 
 class TableMerge(CheckedTransitionEffects):
-    """Builds a unit's next generation from its copy and its late rows."""
+    """The steps of a move that merges newly written rows into a time range that is already in the warm or cold tier."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
+        """Move the rows to be merged from the hot table into a read-only holding table. Later rows wait for the next
+        merge.
+        """
         context.columns()  # raises on an incompatible type change before anything has moved
         require_converted(context.stores, context.dataset, tuple(ChangeKind))
         require_supported_values(context)
         return sealer_of(context.stores, context.dataset).seal_late_rows(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:
-        """Run the same data quality check on the late rows as for a hot-to-warm move."""
+        """Run the data quality checks of a hot-to-warm move on the rows to be merged."""
         return hot_to_warm.TableHotToWarm().check(context)
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Build the merged unit: a cold one as a lake file, and any other in a stage table."""
+        """Combine the old and the new rows: in a new Parquet file if the time range is cold, and otherwise in a staging
+        table.
+        """
         old_copy = context.unit_record()
         if old_copy.tier is Tier.COLD:
             return merge_cold.write_merged_file(context, old_copy)
@@ -86,7 +90,7 @@ class TableMerge(CheckedTransitionEffects):
         return context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count, details=details)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Verify that the merged unit consists of exactly the late rows and the old rows that they do not replace."""
+        """Verify that the merged copy consists of exactly the new rows and the old rows that they do not replace."""
         old_copy = context.unit_record()
         if old_copy.tier is Tier.COLD:
             return merge_cold.verify_merged_file(context, old_copy)
@@ -115,7 +119,7 @@ class TableMerge(CheckedTransitionEffects):
         return context.mark_verified()
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Replace the old copy with the merged one and retire the late rows."""
+        """Replace the old copy with the merged copy. The old copy and the table of new rows are kept for undo."""
         old_copy = context.unit_record()
         stage = context.record.merge.stage_table
         trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
@@ -136,7 +140,7 @@ class TableMerge(CheckedTransitionEffects):
 def stage_kept_rows(
     context: MoveContext, old_copy: UnitRecord, select_kept: Callable[[sql.Composable], sql.Composable]
 ) -> tuple[Stage, int]:
-    """Copy the warm rows that `select_kept` selects to a new stage table. Return the stage and the row count."""
+    """Copy the warm rows that `select_kept` selects to a new staging table. Return that table and the row count."""
     stage = hot_to_warm.create_stage(context, partitions.stage_table(context.unit, "rows"))
     if old_copy.tier is Tier.EXPIRED:
         return stage, 0
@@ -151,13 +155,15 @@ def stage_kept_rows(
 
 
 def analyze_stage(stage: Stage) -> None:
-    """Collect the planner's statistics before the stage table gets readers."""
+    """Run ANALYZE on a staging table, so that the planner has statistics before queries read it."""
     with stage.transaction() as connection:
         execute_format(connection, "ANALYZE {}", stage.table)
 
 
 def _swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitRecord, stage: str) -> MoveRecord:
-    """Replace a unit's current copy with the stage table or the move's new lake file, and trash the old copy."""
+    """Replace a time range's current copy with the staging table or the new Parquet file, and keep the old copy for
+    undo.
+    """
     if old_copy.tier is Tier.COLD:
         drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
         return lake_file.publish_object(context, connection, replaces=old_copy)
@@ -189,7 +195,10 @@ def replace_unit_copy(context: MoveContext, connection: Connection, old_copy: Un
 def swap_warm(
     stores: Stores, connection: Connection, dataset: Dataset, old_copy: UnitRecord, staged: UnitRecord, trash: str
 ) -> UnitRecord:
-    """Make a stage table the unit's warm copy, and return its record. The old table, if any, is renamed to `trash`."""
+    """Make a staging table the warm copy of a time range, and return the new metadata record.
+
+    The old warm table, if there is one, is renamed to `trash`.
+    """
     warm = stores.warm_tables
     if old_copy.tier is Tier.WARM:
         warm.take(connection, dataset, old_copy, trash)
@@ -207,7 +216,7 @@ def _retire_table(context: MoveContext, connection: Connection, table: str, kind
 
 
 def _stage_late_rows(context: MoveContext) -> str:
-    """Return a table in the warm database that holds the late rows: the sealed table itself, or a copy of it."""
+    """Return the name of a table in the warm database with the rows to be merged, copying them there if necessary."""
     if context.stores.is_one_database:
         return context.record.source
     stage = partitions.stage_table(context.unit, "late")
@@ -221,7 +230,10 @@ def _count_conflicts(context: MoveContext, stage: str, late_table: str, index: U
 
 
 def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: sql.Composable | None) -> None:
-    """Verify a merge without a key. Whole rows are hashed, because rows of the same time could swap values."""
+    """Verify the checksum of a merged copy for a table that has no key.
+
+    Whole rows are hashed, because checksums per column would miss values swapped between rows with the same time.
+    """
     columns = context.stored_columns()
     expected = _hash_whole_rows(context, identifier(context.record.source), context.columns())
     if old_rows is not None:
@@ -232,7 +244,7 @@ def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: 
 
 
 def _hash_whole_rows(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
-    """Fingerprint whole rows by their text, treating stored columns that are not in `columns` as NULL."""
+    """Compute a checksum from the text of each whole row, treating stored columns that are not in `columns` as NULL."""
     names = {column.name for column in columns}
     values = [sql.Identifier(c.name) if c.name in names else sql.NULL for c in context.stored_columns()]
     statement = sql.SQL('SELECT count(*), coalesce(sum(hashtextextended(ROW({})::text COLLATE "C", 0)), 0) FROM {}')
@@ -247,7 +259,9 @@ def _hash_whole_rows(context: MoveContext, relation: sql.Composable, columns: tu
 def _fingerprint_by_keys(
     context: MoveContext, relation: sql.Composable, late_table: str, columns: tuple[Column, ...], *, is_late: bool
 ) -> Fingerprint:
-    """Fingerprint the rows of a relation whose key is (`is_late`) or is not among the late rows."""
+    """Compute the checksum of the rows whose key occurs in `late_table` or, if `is_late` is false, does not occur
+    there.
+    """
     dataset = context.dataset
 
     def hash_piece(connection: Connection, piece: sql.Composable) -> Fingerprint:

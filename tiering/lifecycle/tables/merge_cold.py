@@ -1,4 +1,7 @@
-"""Merge late rows into a cold unit by writing a new lake file with them and the old rows they do not replace."""
+"""Merge newly written rows into a cold time range, by writing a new Parquet file with both the old and the new rows.
+
+A new row replaces the old row with the same key.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from tiering.stores.postgres.unique_indexes import has_repeated_key
 
 
 def write_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord:
-    """Write and upload the merged lake file, and record the expected fingerprint of the old rows in it."""
+    """Write and upload the merged Parquet file, and record the checksum that the old rows in it should have."""
     stores = context.stores
     subject = str(context.unit)
     late_table = context.record.source
@@ -47,9 +50,10 @@ def write_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord:
 
 
 def verify_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord:
-    """Read the merged file back, and verify that it contains exactly the kept old rows and the late rows.
+    """Read the merged Parquet file back, and verify that it contains exactly the new rows and the old rows not
+    replaced.
 
-    The late rows' fingerprint is computed in the hot database.
+    The checksum of the new rows is computed in the hot database.
     """
     # A column that was added after the copy has its initial default in all of these rows.
     field_id_max = context.record.lake_file.field_id_max or 0
@@ -76,7 +80,9 @@ def verify_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord
 
 
 def _describe_columns(context: MoveContext, columns: tuple[Column, ...]) -> tuple[str, ...]:
-    """Describe the column properties that a file's fingerprint depends on, so that changes can be detected."""
+    """Return a string per column with the properties that affect a file's checksum, so that a schema change can be
+    detected.
+    """
     live_ids = {column.field_id for column in context.columns()}
     hashed_ids = {column.field_id for column in compared_columns(context.dataset, columns)}
     return tuple(
@@ -86,9 +92,10 @@ def _describe_columns(context: MoveContext, columns: tuple[Column, ...]) -> tupl
 
 
 def _require_unique_key(context: MoveContext) -> None:
-    """Reject duplicate keys among the late rows of a forced merge, as the warm table's primary key would.
+    """Raise PermanentError if a forced merge, which ignores failed data quality checks, has two new rows with the same
+    key.
 
-    The move driver (steps.py) adds the hint to the error.
+    The warm table's primary key would reject them too. steps.py adds the hint to the error.
     """
     # Unless the move is forced, its checkpoint has already rejected duplicate keys.
     if not context.record.forced_because:

@@ -1,7 +1,7 @@
-"""Return a sealed table's rows to a partitioned hot table, for `tiering untier`.
+"""Move rows from Tiering's holding table back into a partitioned hot table, for `tiering untier`.
 
-A copy with the table's present indexes and constraints is built and validated first, so that writers wait only for
-ATTACH PARTITION. As when the partition left, no trigger fires.
+A copy with the hot table's current indexes and constraints is built and validated first, so that writers wait only for
+ATTACH PARTITION. No trigger fires, just as none fired when the partition was detached.
 """
 
 from __future__ import annotations
@@ -45,21 +45,20 @@ from tiering.stores.postgres.rows.transfer import REFUSAL_HINT
 from tiering.stores.postgres.time_settings import database_times
 
 VALIDATED_PIECES_MAX = 128
-"""The most pieces (about 1 GiB) for which a foreign key is validated in a single statement.
+"""The largest table, in batches of 8 MiB (about 1 GiB), whose foreign keys are validated in a single statement.
 
 Larger tables check each row on insert, which is far slower but can be throttled.
 """
 
 
 def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
-    """Move a sealed table's rows back into the hot table, and drop the sealed table. Can be repeated.
+    """Move the rows of a holding table back into the hot table, and drop the holding table. This is safe to repeat.
 
-    If the hot table contains a newer row with the same key, the newer row is kept.
-
-    Rows that a constraint refuses stay in a sealed table, visible to readers, and the result names the constraint.
+    If the hot table contains a newer row with the same key, the newer row is kept. Rows that violate a constraint stay
+    in a holding table, where queries still see them, and the result names the constraint.
 
     Raises:
-        CommitConflict: the hot table stayed locked.
+        CommitConflict: The hot table stayed locked.
     """
     # A fixed generation gives the stage tables fixed names, so a repeated run finds those of a killed one.
     unit = replace(unit, generation=1)
@@ -146,7 +145,10 @@ def _attach_copy(
 def _fill_copy(
     copy: Stage, dataset: Dataset, table: str, split: SplitRelation, rebuild: PartitionRebuild, sifts: bool
 ) -> tuple[int, list[str]]:
-    """Give the future partition its rows, foreign keys and statistics. Return the row count and refusal causes."""
+    """Copy the rows into the table that will become a partition, add its foreign keys, and analyze it.
+
+    Return the row count and the reasons why any rows were rejected.
+    """
     causes: list[str] = []
 
     def copy_piece(connection: Connection, piece: Piece) -> int:
@@ -182,7 +184,7 @@ def _copy_rows(
     insert: Callable[[sql.Composable], int],
     sifts: bool,
 ) -> tuple[int, list[str]]:
-    """Copy a piece of a sealed table. Return the row count and the reasons why any rows were rejected.
+    """Copy the rows of `table` that match the condition `piece`. Return the row count and why any rows were rejected.
 
     With `sifts`, rejected rows are set aside in a separate table instead of failing the copy.
     """
@@ -192,7 +194,9 @@ def _copy_rows(
 
 
 def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, causes: list[str]) -> str:
-    """Keep the rejected rows as the unit's new sealed table. Return a message about them, or "" if there are none."""
+    """Keep the rows that the hot table rejected in a new holding table. Return a message about them, or "" if there are
+    none.
+    """
     stage = _refused_table(unit)
     # The returned partition may have the name of generation 1. `is_partly_attached` relies on this name.
     table = partitions.hot_partition(replace(unit, generation=2))
@@ -234,9 +238,10 @@ def _add_foreign_keys(stage: Stage, rebuild: PartitionRebuild) -> None:
 def _fill_partition(
     stores: Stores, dataset: Dataset, unit: Unit, table: str, partition: str, sifts: bool
 ) -> ReturnedRows:
-    """Insert a sealed table's rows into an existing partition.
+    """Insert the rows of a holding table into an existing partition of the hot table, and drop the holding table.
 
-    Either the user has recreated the partition, or an earlier untier has attached it without these rows.
+    The partition exists if the application has recreated it, or if an earlier `tiering untier` attached it without
+    these rows.
     """
     columns = follow_migration(stores, dataset)
     pacer_of(stores, stores.hot, dataset).wait()

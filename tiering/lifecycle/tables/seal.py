@@ -1,6 +1,6 @@
-"""Seal and unseal units: move their rows from the hot table to a read-only holding table, and back.
+"""Move a time range's rows from the hot table into a read-only holding table ("seal" them), and back again.
 
-There is one implementation for each table layout (schema/table_layout.py).
+This is the first step of a move. There is one implementation for each table layout (schema/table_layout.py).
 """
 
 from __future__ import annotations
@@ -35,29 +35,34 @@ from tiering.stores.postgres.locks import lock_exclusively
 
 
 class TableSealer(Protocol):
-    """Moves a unit's rows into a read-only holding (sealed) table and back, for one layout of hot table."""
+    """The interface for moving a time range's rows from the hot table into a read-only holding table, and back.
+
+    Partitioned and unpartitioned tables have different implementations.
+    """
 
     def seal_unit(self, context: MoveContext) -> MoveRecord:
-        """Seal a unit that is still hot."""
+        """Move the rows of a time range that is still hot into a read-only holding table."""
 
     def seal_late_rows(self, context: MoveContext) -> MoveRecord:
-        """Seal the rows that were inserted after their unit was moved."""
+        """Move the rows that were inserted after their time range left the hot tier into a read-only holding table."""
         return self.seal_unit(context)
 
     def unseal(self, stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
-        """Return a sealed table's rows to the hot table."""
+        """Move the rows of the holding table `table` back into the hot table."""
         return reattach_unit(stores, dataset, unit, table)
 
 
 def find_sealed_table(stores: Stores, dataset: Dataset, unit: Unit) -> str:
-    """Return the name of a unit's sealed table; empty if it has none."""
+    """Return the name of the read-only table that holds a time range's rows during a move, or "" if there is none."""
     with stores.hot.transaction("find", unit.name) as connection:
         partition = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
     return partition.name if partition else ""
 
 
 def sealer_of(stores: Stores, dataset: Dataset) -> TableSealer:
-    """Return the sealer for the present layout of a dataset's table."""
+    """Return the object that takes rows out of a dataset's hot table, chosen by whether and how the table is
+    partitioned.
+    """
     sealers: dict[type, TableSealer] = {
         ManagedPartitions: _ManagedPartitionSealer(),
         OwnerPartitions: _OwnerPartitionSealer(),
@@ -81,7 +86,9 @@ class _OwnerPartitionSealer(TableSealer):
 
 class _ManagedPartitionSealer(TableSealer):
     def seal_unit(self, context: MoveContext) -> MoveRecord:
-        """Move the unit's partition from the hot parent to the sealed one, in one short transaction."""
+        """Detach the time range's partition from the hot table and make it a read-only holding table, in one short
+        transaction.
+        """
         _prepare_partition(context)
         sealed = _seal_partition(context)
         if sealed is None:
@@ -119,7 +126,12 @@ class _ManagedPartitionSealer(TableSealer):
 
 @contextmanager
 def _leased_hot_transaction(context: MoveContext) -> Iterator[Connection]:
-    """Open a hot transaction that commits before another run can take over the move; LeaseHeld if one has."""
+    """Open a transaction in the hot database, and keep other processes from taking over the move until it has
+    committed.
+
+    Raises:
+        LeaseHeld: Another process has already taken over the move.
+    """
     stores = context.stores
     with (
         stores.warm.transaction("seal", str(context.unit)) as ledger,
@@ -130,7 +142,9 @@ def _leased_hot_transaction(context: MoveContext) -> Iterator[Connection]:
 
 
 def _prepare_partition(context: MoveContext) -> None:
-    """Record the partition, and ensure that it has a validated CHECK of its bounds, so that attaching needs no scan."""
+    """Record the partition's definition, and give it a validated CHECK of its bounds, so that attaching it needs no
+    scan.
+    """
     hot = context.stores.hot
     subject = f"bounds of {context.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:

@@ -1,11 +1,13 @@
-"""Fill a staging table in short, throttled transactions. Readers cannot see it until it is attached.
+"""Fill a staging table in short, throttled transactions. Queries cannot see the table until it is attached.
 
-Others can act between two pieces: a run takes over the move, an erasure rewrites the source and drops the stage table,
-a migration changes the columns. So each piece begins with a fence, which locks what the copy relies on and raises if it
-has changed. No row is therefore written after an erasure has removed it from the source.
+Each transaction writes one batch of rows (a "piece"). Between two batches, another process may take over the move, an
+erasure may rewrite the source and drop the staging table, or a migration may change the columns. So each transaction
+begins with a check (the "fence"), which locks what the copy relies on and raises if it has changed. A row is therefore
+never written after an erasure has removed it from the source.
 
-Indexes exist before the rows arrive, because building one is a single statement whose WAL cannot be paced. An
-interrupted copy starts again; until then, erasures and the sweep find it like any other stage table.
+Indexes are created before the rows arrive, because building an index is a single statement whose WAL cannot be
+throttled. An interrupted copy starts again. Until then, erasures and the cleanup job treat it like any other staging
+table.
 """
 
 from __future__ import annotations
@@ -50,11 +52,12 @@ Insert = Callable[[Connection, sql.Composable], int]
 
 @dataclass(frozen=True, slots=True)
 class Fence:
-    """The check that precedes each write to a stage table.
+    """A check that runs before each write to a staging table, to confirm that the copy being made is still valid.
 
     Attributes:
-        database: where the check runs.
-        require: raises if the copy is outdated. Otherwise its locks keep the copy valid until the transaction ends.
+        database: The database in which the check runs.
+        require: A function that raises if the copy is outdated. Otherwise its locks keep the copy valid until the
+            transaction ends.
     """
 
     database: Postgres
@@ -63,10 +66,13 @@ class Fence:
 
 @dataclass(slots=True)
 class Stage:
-    """A staging table that is filled in pieces, in the pacer's database, with the columns of the table `like`.
+    """A PostgreSQL staging table that is filled in short, throttled transactions.
 
-    It is created by `create_table` if that is given, and otherwise as a clone of `like`. `has_owner_checks` means that
-    `like` may have CHECK constraints from the user's table.
+    Attributes:
+        like: The table whose columns the staging table has.
+        pacer: Throttles the writes, and determines the database.
+        create_table: A function that creates the table. Without it, the table is created as a clone of `like`.
+        has_owner_checks: Whether `like` may have CHECK constraints from the application's table.
     """
 
     table: str
@@ -82,11 +88,13 @@ class Stage:
 
     @property
     def database(self) -> Postgres:
-        """The database of the table."""
+        """The PostgreSQL database that contains the staging table."""
         return self.pacer.database
 
     def create(self, time: Dataset | str) -> None:
-        """Create the table empty, replacing that of an earlier attempt. The sweep skips it while its move is open."""
+        """Create the empty staging table, replacing one from an earlier attempt. Cleanup skips it while its move is
+        unfinished.
+        """
         with self._fenced_transaction(LOCK_TIMEOUT_MS) as connection:
             stage_tables.drop_stage_table(connection, self.table)
             if self.create_table:
@@ -97,12 +105,13 @@ class Stage:
 
     @contextmanager
     def hold(self, dataset: Dataset) -> Iterator[Stage]:
-        """Create the table for work outside a move, and reserve it so that the sweep does not drop it.
+        """Create the staging table for work that is not a move, and reserve it so that the cleanup job does not drop
+        it.
 
-        The table is dropped when the block ends, unless it has been renamed.
+        The table is dropped when the `with` block ends, unless it has been renamed.
 
         Raises:
-            LeaseHeld: another process is filling it.
+            LeaseHeld: Another process is filling the table.
         """
         with stage_tables.hold_stage_table(self.database, self.table, str(self.unit)) as is_held:
             self._is_held = is_held
@@ -128,7 +137,9 @@ class Stage:
 
     @contextmanager
     def transaction(self, *, is_paced: bool = True) -> Iterator[Connection]:
-        """Wait for the pacer, then open a transaction for one piece, after checking that the copy is still valid."""
+        """Open a transaction for writing one batch, after waiting for the write throttle and checking that the copy is
+        valid.
+        """
         if is_paced:
             self.pacer.wait()
         with self._fenced_transaction() as connection:
@@ -151,7 +162,9 @@ class Stage:
                 yield connection
 
     def require_intact(self, connection: Connection) -> None:
-        """Lock the table against being dropped, and raise CommitConflict if it may be incomplete or outdated."""
+        """Lock the staging table against being dropped, and raise CommitConflict if its contents may be incomplete or
+        outdated.
+        """
         if self._is_held and not self._is_held():  # a failover may have lost the last pieces
             cause = "the database connection that reserved the staging table was lost"
         elif stage_tables.read_stamp(connection, self.table, self.like) != self._stamp:
@@ -161,12 +174,15 @@ class Stage:
         raise errors.CommitConflict("stage", str(self.unit), cause, RUN_AGAIN_HINT)
 
     def require_current(self) -> None:
-        """Raise a transient error if the copy has to start again."""
+        """Raise a retryable error if the staging table or its source has changed, so that copying must start again."""
         with self._fenced_transaction(LOCK_TIMEOUT_MS) as connection:
             self.require_intact(connection)
 
     def fill(self, relation: sql.Composable, columns: Sequence[Column], insert: Insert | None = None) -> int:
-        """Copy an unchanging relation of the same database, plain or compressed, and return the row count."""
+        """Copy a table or subquery of the same database into the staging table, and return the row count.
+
+        The source may be compressed. It must not change during the copy.
+        """
         insert_rows = insert or partial(self._insert_rows, columns)
         split = split_relation(self.database, relation, str(self.unit), WRITE_BYTES)
         return self.write_pieces(split, lambda connection, piece: insert_rows(connection, piece.relation))
@@ -179,7 +195,9 @@ class Stage:
     def write_pieces(
         self, split: SplitRelation, write: Callable[[Connection, Piece], int], operation: str = "copy"
     ) -> int:
-        """Call `write` with each piece of a relation of the same database, and return the sum of its row counts."""
+        """Call `write` for each part of a split table in the same database, one transaction each. Return the total row
+        count.
+        """
         progress = Progress(operation, str(self.unit), len(split.pieces))
         total_count = 0
         for piece in split.pieces:
@@ -190,7 +208,7 @@ class Stage:
         return total_count
 
     def stream_pieces(self, split: SplitRelation, columns: Sequence[Column]) -> int:
-        """Copy a relation of any database with binary COPY, and return the row count."""
+        """Copy a split table from any database into the staging table with binary COPY, and return the row count."""
         progress = Progress("copy", str(self.unit), len(split.pieces))
         total_count = 0
         for piece in split.pieces:
@@ -201,7 +219,9 @@ class Stage:
         return total_count
 
     def write_batches(self, batches: Iterable[pa.RecordBatch], columns: Sequence[Column], row_count: int) -> None:
-        """Load the batches of a lake file. `row_count` is for the progress."""
+        """Insert Arrow record batches into the staging table. `row_count` is the expected total, for progress
+        reports.
+        """
         with self.database.transaction("stage", str(self.unit)) as connection:
             piece_bytes = stage_tables.limit_piece_bytes(connection, WRITE_BYTES)
         progress = Progress("load", str(self.unit), row_count)
@@ -213,7 +233,7 @@ class Stage:
     def fingerprint(
         self, columns: Sequence[Column], key: Sequence[str], version: int, source: SplitRelation | None = None
     ) -> Fingerprint:
-        """Fingerprint the staging table, or `source` if it is given.
+        """Compute the checksum of the rows in the staging table, or in `source` if it is given.
 
         The scan is throttled, because the first read sets hint bits, which can write every page to the WAL.
         """
@@ -227,9 +247,10 @@ class Stage:
         return total
 
     def retry_locks(self, run: Callable[[], Result]) -> Result:
-        """Run a transaction that needs exclusive locks, retrying if they are not granted.
+        """Call `run`, a transaction that needs exclusive locks, and retry it if the locks are not granted.
 
-        The more pieces have been written, the more attempts are made, because giving up would waste them.
+        The more has been written to the staging table, the more attempts are made, because giving up would waste that
+        work.
         """
         attempts = min(LOCK_ATTEMPTS_MAX, 1 + self._piece_count // PIECES_PER_ATTEMPT)
         retry = with_attempts(retry_while_moving, attempts)
@@ -238,7 +259,10 @@ class Stage:
 
 
 def _number_pieces(batches: Iterable[pa.RecordBatch], piece_bytes: int) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Yield slices of the batches, each with the number of its piece. Only a single row can exceed `piece_bytes`."""
+    """Cut record batches into groups of at most `piece_bytes`, and yield each slice with the number of its group.
+
+    A group exceeds the limit only if it is a single row.
+    """
     number = 0
     filled_bytes = 0
     for batch in batches:

@@ -1,4 +1,6 @@
-"""Look up moved rows by key, so that a write can be compared with the rows that are already stored.
+"""Look up rows by key in the warm and cold tiers, so that a write can be compared with the rows already stored.
+
+One time range at a time is streamed through a temporary table in the hot database, so memory use stays constant.
 
 Units are streamed one at a time through a temporary table of the hot database, so memory does not grow with them.
 """
@@ -52,13 +54,14 @@ def rows_by_keys(dataset: Dataset, relation: sql.Composable, table: str, *, are_
 def find_stored_rows(
     stores: Stores, connection: Connection, dataset: Dataset, input_table: str, result_table: str, now: datetime | None
 ) -> list[UnitRecord]:
-    """Create the temporary table `result_table` with the sealed, warm and cold rows whose keys are in `input_table`.
+    """Create the temporary table `result_table` with the moved rows whose keys occur in `input_table`.
 
-    It has the hot table's columns, and lasts until the end of the transaction. A row in the hot table takes
-    precedence over one in `result_table`. Units in deep archive need `now`; without it they are left out and returned.
+    This searches the warm tier, the cold tier and the rows that are being moved. The result has the hot table's columns
+    and lasts until the transaction ends. A row in the hot table takes precedence over one in the result. If `now` is
+    None, time ranges in deep archive are skipped, and their records are returned.
 
     Raises:
-        InDeepArchive: a unit must be restored first; the restore has been requested.
+        InDeepArchive: A time range must first be restored from deep archive. The restore has been requested.
     """
     # A row that was sealed after this search would be neither in the result nor in the hot table.
     table_layout_of(connection, dataset).block_seals(connection)
@@ -100,7 +103,7 @@ def find_stored_rows(
 
 
 def copy_rows(stores: Stores, connection: Connection, dataset: Dataset, record: UnitRecord, now: datetime) -> str:
-    """Copy all rows of a warm or cold unit to a temporary table, and return its name."""
+    """Copy all rows of a warm or cold time range to a temporary table, and return the table's name."""
     layout = read_layout(stores, dataset)
     readable.require_all_readable(stores, [record] if record.tier is Tier.COLD else [], now)
     columns = layout.stored[: len(layout.live)]
@@ -111,7 +114,10 @@ def copy_rows(stores: Stores, connection: Connection, dataset: Dataset, record: 
 
 
 def _read_unit_records(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> dict[Bounds, UnitRecord]:
-    """Return the warm and cold units from `begin` on, by their bounds, preferring a cold unit's read copy."""
+    """Return the records of the warm and cold time ranges from `begin` on, keyed by their start and end.
+
+    If a cold time range has a temporary copy in PostgreSQL, the record points to that copy.
+    """
     with stores.warm.transaction("list units of", dataset.name, read_only=True) as connection:
         copies = {copy.unit: copy.as_warm for copy in list_copies(connection, dataset.name)}
         records = list_unit_records(connection, dataset.name, (begin, None))
@@ -119,7 +125,7 @@ def _read_unit_records(stores: Stores, dataset: Dataset, begin: datetime | None 
 
 
 def _list_unit_bounds(connection: Connection, dataset: Dataset, input_table: str, grid: UnitGrid) -> list[Bounds]:
-    """List the units to which the given rows belong."""
+    """List the start and end of each time range that contains a row of `input_table`."""
     time = sql.Identifier(dataset.time_column)
     select = sql.SQL("SELECT min({}) FROM {} WHERE {} GROUP BY {}").format(
         as_timestamptz(dataset, time),
@@ -138,7 +144,9 @@ def _copy_unit(
     columns: tuple[Column, ...],
     batch_filter: RowFilter,
 ) -> None:
-    """Load a unit's rows into the temporary table. If the unit has just been moved, read its new location."""
+    """Load a time range's rows into the temporary lookup table. If the rows have just been moved, read their new
+    location.
+    """
     _empty_unit_table(connection, columns)
     for attempt in retry_not_found.copy():
         with attempt:

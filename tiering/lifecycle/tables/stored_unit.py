@@ -1,6 +1,7 @@
-"""Load the warm or cold copy of a table's unit into a PostgreSQL table.
+"""Load one time range's rows from the warm database or from its Parquet file into a PostgreSQL table.
 
-Columns that the copy predates get their initial defaults. A lake file's hash is checked before anything is loaded.
+Columns that were added after the rows were stored get their initial defaults. A Parquet file's hash is checked before
+anything is loaded.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 
 RequireEqual = Callable[[Fingerprint, Fingerprint], None]
-"""A callback that raises the caller's error if the expected and the loaded fingerprint differ."""
+"""A callback that raises the caller's error if the expected checksum differs from the checksum of the loaded rows."""
 RowFilter = Callable[[pa.RecordBatch], pa.RecordBatch]
 
 
 @dataclass(frozen=True, slots=True)
 class ColdCopy:
-    """A unit's downloaded lake file."""
+    """The downloaded Parquet file of one time range, with methods that load it into a PostgreSQL table."""
 
     dataset: Dataset
     columns: tuple[Column, ...]
@@ -43,7 +44,9 @@ class ColdCopy:
     recorded: Fingerprint | None
 
     def load(self, connection: Connection, table: str, require_equal: RequireEqual) -> None:
-        """Fill an empty table, and compare it with the fingerprint that was recorded at the export."""
+        """Load the Parquet file into an empty table, and compare the rows with the checksum recorded when they were
+        exported.
+        """
         self.load_part(connection, table)
         if self.recorded is not None:
             expected, compared = recorded_fingerprint(self.file, self.recorded, self.columns)
@@ -51,7 +54,10 @@ class ColdCopy:
             require_equal(expected, loaded)
 
     def load_part(self, connection: Connection, table: str, narrow: RowFilter = lambda batch: batch) -> None:
-        """Load some rows or columns for a lookup. A part has no fingerprint, so it must never replace the copy."""
+        """Load the Parquet file's rows that `narrow` keeps into a table, for a lookup.
+
+        The result is not verified by checksum, so it must never replace the stored copy.
+        """
         in_file = self.prepare_table(connection, table)
         pgcopy.write_rows(connection, identifier(table), in_file, map(narrow, read_parquet_batches(self.file, in_file)))
 
@@ -68,7 +74,7 @@ class ColdCopy:
 
 @dataclass(frozen=True, slots=True)
 class WarmCopy:
-    """A unit's rows in the warm database, on a connection of their own."""
+    """The rows of one time range in the warm database, with methods that load them into another table."""
 
     dataset: Dataset
     columns: tuple[Column, ...]
@@ -76,7 +82,7 @@ class WarmCopy:
     relation: sql.Composable
 
     def load(self, connection: Connection, table: str, require_equal: RequireEqual) -> None:
-        """Fill an empty table, and compare it with the fingerprint of the warm rows."""
+        """Copy the warm rows into an empty table, and compare the checksums of the source and the copy."""
         pgcopy.stream_table(self.source, self.relation, connection, identifier(table), self.columns)
         expected = fingerprint(self.source, self.relation, self.columns, self.dataset.key)
         # Release the read locks now, because the caller may detach the warm table next.
@@ -84,7 +90,7 @@ class WarmCopy:
         require_equal(expected, fingerprint(connection, identifier(table), self.columns, self.dataset.key))
 
     def load_part(self, connection: Connection, table: str, narrow: RowFilter = lambda batch: batch) -> None:
-        """Load some rows or columns for a lookup."""
+        """Copy the warm rows that `narrow` keeps into a table, for a lookup. The result is not verified."""
         batches = pgcopy.read_batches(self.source, self.relation, self.columns)
         pgcopy.write_rows(connection, identifier(table), self.columns, map(narrow, batches))
 
@@ -93,9 +99,10 @@ class WarmCopy:
 def open_stored_unit(
     stores: Stores, dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...], *, lock_parent: bool = False
 ) -> Iterator[ColdCopy | WarmCopy]:
-    """Open a unit's copy to load these columns; NotFound if it has moved.
+    """Open a time range's warm table or Parquet file for loading these columns. Raise NotFound if the rows have moved.
 
-    A caller that does not hold the unit's lease needs `lock_parent`, which delays the commits of all warm units.
+    A caller that has not locked the time range against moves must pass `lock_parent`. That delays the commits of all
+    moves of the dataset's warm time ranges.
     """
     if record.tier is Tier.COLD:
         with open_lake_file(stores, record) as file:
@@ -117,7 +124,9 @@ def load_stage(
     stage: Stage,
     require_equal: RequireEqual,
 ) -> None:
-    """Fill an empty stage table with a unit's warm or cold copy, a piece at a time, and compare their fingerprints."""
+    """Load a time range's warm table or Parquet file into an empty staging table in batches, and verify it by
+    checksum.
+    """
     if record.tier is Tier.COLD:
         with open_lake_file(stores, record) as file:
             with stage.transaction() as connection:
@@ -136,7 +145,7 @@ def load_stage(
 def _split_warm_unit(
     stores: Stores, dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]
 ) -> SplitRelation:
-    """Split a unit's warm rows into pieces that have these columns."""
+    """Split a time range's rows in the warm database into batches for copying, each with these columns."""
     with stores.warm.transaction("read", str(record.unit)) as connection:
         relation = stores.warm_tables.relation(connection, dataset, record, warm_columns(connection, dataset.name))
         align = column_aligner(connection, partitions.warm_parent(dataset.name), columns)

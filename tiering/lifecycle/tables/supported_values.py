@@ -1,4 +1,4 @@
-"""Before a move, reject values that are too large or would not round-trip (docs/reference/limits.md)."""
+"""Before a move, reject values that are too large or could not be read back unchanged (docs/reference/limits.md)."""
 
 from __future__ import annotations
 
@@ -36,11 +36,13 @@ _PARSED_PIECE_BYTES = 32 << 20
 
 
 def require_supported_values(context: MoveContext) -> None:
-    """Check the unit's hot rows, and the child rows that would leave with them. Most tables need no scan.
+    """Check that the rows about to be moved, and their child rows, contain only values that Tiering can store.
+
+    For most tables, the column types show this without a scan.
 
     Raises:
-        ValueTooLarge: unless the move is forced.
-        UnsupportedValue: a value would not round-trip. A forced move is refused too.
+        ValueTooLarge: A value or a row exceeds the size limit, and the move is not forced.
+        UnsupportedValue: A value could not be read back unchanged. This also stops a forced move.
     """
     dataset = context.dataset
     unit = context.unit
@@ -75,9 +77,9 @@ def require_supported_values(context: MoveContext) -> None:
 
 
 def _split_unit(context: MoveContext, source: str, piece_bytes: int) -> list[sql.Composable]:
-    """Return SQL conditions that divide a unit's hot rows into pieces.
+    """Return SQL conditions that divide a time range's rows in the hot table into batches of about `piece_bytes`.
 
-    The pieces are time ranges if an index can find them, and block ranges if the whole table is scanned anyway. The
+    The conditions select by time if an index can be used, and by block number if the whole table is scanned anyway. The
     table still accepts writes, so a row that is written during or after the check can escape it.
     """
     unit = context.unit
@@ -99,7 +101,9 @@ def _split_unit(context: MoveContext, source: str, piece_bytes: int) -> list[sql
 
 
 def _member_rows(connection: Connection, dataset: Dataset, member: Dataset, rows: sql.Composable) -> sql.Composable:
-    """Return a subquery of the rows of `member`, the dataset or a descendant, that are moved along with `rows`."""
+    """Return a subquery of the rows of the child dataset `member` that belong to `rows`, or `rows` for the dataset
+    itself.
+    """
     if member is dataset:
         return rows
     relations = {other.name: rows if other is dataset else identifier(other.table) for other in dataset.family}
@@ -116,7 +120,10 @@ def _source_table(connection: Connection, dataset: Dataset, unit: Unit) -> str:
 
 
 def _reportable_key(dataset: Dataset, columns: Sequence[Column]) -> list[str]:
-    """List the key columns to quote in an error. Empty for personal data, because an erasure cannot reach the logs."""
+    """List the key columns whose values an error message may quote.
+
+    The list is empty for a dataset with personal data, because an erasure cannot remove values from logs.
+    """
     if any(member.subject for member in dataset.root.family):
         return []
     return [column.name for column in columns if column.name in dataset.key]

@@ -1,4 +1,4 @@
-"""Undo for tables: attach a trashed table again, and give trashed late rows back to the late partition."""
+"""Undo moves of PostgreSQL tables: reattach the old copy that was kept, and put merged rows back into the hot table."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def _return_rows(context: MoveContext, hot: Connection, table: str, field_ids: M
 def map_trashed_columns(
     context: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]
 ) -> dict[str, str]:
-    """Map the hot table's columns to a trashed table's by field id, because they may have been renamed since."""
+    """Map each column name of the hot table to its name in an old copy, using field ids because columns can be
+    renamed.
+    """
     _warn_of_lost_columns(hot, context.unit, table, field_ids, context.columns())
     present_names = {name for name, _, _ in partitions.described_columns(hot, table)}
     old_names = {field_id: name for name, field_id in field_ids.items()}
@@ -57,7 +59,7 @@ def map_trashed_columns(
 def _warn_of_lost_columns(
     connection: Connection, unit: Unit, table: str, field_ids: Mapping[str, int], columns: Sequence[Column]
 ) -> None:
-    """Warn if `DROP … CASCADE` has taken one of these columns from a trashed table, together with its type."""
+    """Log a warning if an old copy has lost one of these columns because its type was dropped with `DROP … CASCADE`."""
     if not has_dropped_column(connection, table):
         return
     present_names = {name for name, _, _ in partitions.described_columns(connection, table)}
@@ -75,23 +77,27 @@ def _count_rows(connection: Connection, aggregate: str, table: str) -> int:
 
 
 class TableUndo:
-    """Undoes and cancels the moves of a table."""
+    """The PostgreSQL-specific steps of undoing a committed move or cancelling an unfinished one."""
 
     def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
-        """Read the dataset's columns in advance, through `read_layout`."""
+        """Call `read_layout` to load the dataset's columns before the undo takes its locks."""
         read_layout(dataset)
 
     def trash_exists(self, stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveRecord) -> bool:
-        """Return whether a trashed table exists. After a crash, a hot one may still be sealed under its first name."""
+        """Return whether a table that was kept for undo still exists.
+
+        After a crash, a table in the hot database may still have the name that it had during the move.
+        """
         database = stores.hot if item.store == "hot" else stores.warm
         with database.transaction("find", item.location, read_only=True) as connection:
             is_sealed = item.store == "hot" and _is_sealed(connection, move.source, item.dataset)
             return is_sealed or partitions.relation_exists(connection, item.location)
 
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-        """Return the open moves whose sealed table a delete has emptied and put in the hot database's trash.
+        """Return the unfinished moves whose source table was emptied and set aside by `tiering delete`.
 
-        With one database there are none, because the delete cancels the move in the same transaction.
+        If the hot and warm tiers share a database there are none, because the delete cancels the move in the same
+        transaction.
         """
         if stores.is_one_database:
             return []
@@ -101,7 +107,9 @@ class TableUndo:
             return [by_trash[table] for table in trashed if not partitions.has_rows(connection, table)]
 
     def cancel(self, context: MoveContext, connection: Connection) -> None:
-        """Give back the late rows that an open move has sealed. Most stage tables are left to the sweep."""
+        """Put the rows that an unfinished merge has taken back into the hot table. The cleanup job drops most staging
+        tables.
+        """
         if context.dataset.table and context.record.transition is Transition.HOT_TO_WARM:
             # This copy may have rows that were deleted or erased while it was being filled.
             CompressedCopy(context.dataset, context.unit).discard(connection)
@@ -117,9 +125,10 @@ class TableUndo:
                 context.record_trash(connection, "hot", trash, context.record.bytes_before)
 
     def give_back(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> int:
-        """Copy the trashed late rows to the late partition, unless it has newer ones; return how many exist.
+        """Copy the rows that the undone moves had merged back into the hot table, and return their number.
 
-        With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
+        A row is skipped, but counted, if the hot table has a newer row with its key. With two databases, this commits
+        before the undo does. If the undo then fails, the next merge applies the same rows again.
         """
         warn_of_unconverted_trash(context.stores, context.dataset, plan.move.correction.number or plan.move.move_id)
         sources = {move.move_id: move.source for move in plan.moves}
@@ -135,12 +144,12 @@ class TableUndo:
         return count
 
     def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
-        """Move the present warm table to the trash, unless it is missing."""
+        """Detach the time range's current warm table, if it exists, and keep it until the cleanup job drops it."""
         if plan.present.tier is Tier.WARM and partitions.parent_table(connection, plan.present.location):
             context.trash_partition(connection, plan.present, "undone")
 
     def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
-        """Make a trashed table the unit's warm copy, with the columns that the warm table has now."""
+        """Reattach the old table that was kept for undo as the time range's warm copy, after updating its columns."""
         assert plan.copy is not None, "a table's unit returns to the warm tier only with a copy"
         table = plan.copy.location
         expand_copy(connection, table)
@@ -174,10 +183,10 @@ class TableUndo:
         return UnitRecord(unit, Tier.WARM, location, is_compressed, rows, partitions.size_bytes(connection, location))
 
     def recount(self, context: MoveContext, connection: Connection, unit: Unit) -> None:
-        """Do nothing: a warm table does not change before a commit."""
+        """Do nothing, because cancelling a move never changes the row count of a warm table."""
 
     def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
-        """Do nothing: a table is trashed whole."""
+        """Do nothing, because a table that is kept for undo always has all of its rows."""
 
     def finish(
         self,
@@ -187,4 +196,4 @@ class TableUndo:
         cold: UnitRecord | None,
         items: Sequence[TrashRecord],
     ) -> None:
-        """Do nothing: no row of a table's copy is hidden."""
+        """Do nothing, because the undo of a table needs no final metadata updates."""

@@ -1,4 +1,4 @@
-"""Enforce the hot table's unique indexes during a merge, because they no longer cover the moved rows."""
+"""Check the hot table's unique indexes when new rows are merged with moved rows, which the indexes no longer cover."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from tiering.stores.postgres.unique_indexes import UniqueIndex, count_repeated_v
 
 
 def require_unique_values(context: MoveContext, count_conflicts: Callable[[UniqueIndex], int]) -> None:
-    """Raise DuplicateRows if merging the late rows would violate one of the hot table's unique indexes.
+    """Raise DuplicateRows if merging new rows into a moved time range would violate a unique index of the hot table.
 
-    `count_conflicts` counts the values that late rows share with the older rows that they do not replace.
+    `count_conflicts` counts the index values that the new rows share with the older rows that they do not replace. A
+    forced merge is not checked.
     """
     if context.record.forced_because:
         return

@@ -1,4 +1,9 @@
-"""WARM_TO_COLD for tables: export a warm unit to the lake as one Parquet file."""
+"""Move one time range of a PostgreSQL table from the warm tier to the cold tier, as one Parquet file on S3.
+
+`TableWarmToCold` has one method per step, and steps.py calls them in order. The rows are checked while they are
+exported, and the uploaded file is read back and compared with them. One transaction then adds the file to the Iceberg
+table and detaches the warm partition, which is kept for undo.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,10 @@ from tiering.stores.postgres.pieces import split_relation
 
 
 class ExportValidator:
-    """Validates rows in Arrow as they are exported. Their key must be known to be unique."""
+    """Runs the data quality checks on Arrow batches while they are exported, which saves a separate scan in PostgreSQL.
+
+    It does not check that the key is unique, so the caller must already know that.
+    """
 
     def __init__(self, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> None:
         checks = plan_checks(dataset, load_suite(dataset), unit, columns, None)
@@ -33,7 +41,7 @@ class ExportValidator:
         self._validator = ArrowValidator(checks) if can_use_arrow else None
 
     def validate_batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Yield the batches unchanged, and validate them."""
+        """Yield the batches unchanged, running the data quality checks on each batch as it passes."""
         for rows in batches:
             # Values that only `_exact` can hold, such as a decimal NaN, are null in their own columns.
             if rows.column(EXACT_COLUMN).null_count < rows.num_rows:
@@ -43,7 +51,11 @@ class ExportValidator:
             yield rows
 
     def report(self) -> CheckpointReport | None:
-        """Return the report of a unit that has passed. None means that PostgreSQL must validate the unit."""
+        """Return the data quality report if all checks passed.
+
+        Return None if a check failed or could not be run on Arrow data. The caller must then run the checks in
+        PostgreSQL.
+        """
         report = self._validator.report("sealed") if self._validator else None
         return report if report and report.passed else None
 
@@ -83,10 +95,10 @@ def validate_and_export(context: MoveContext, relation: sql.Composable, keyed_ta
 
 
 class TableWarmToCold(SinglePassTransitionEffects):
-    """Exports a warm unit to the lake."""
+    """The steps of a move that exports one time range from the warm PostgreSQL table to a Parquet file on S3."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the source. A warm partition has rejected writes since it was created."""
+        """Record the warm partition as the source of the move. The partition is already read-only."""
         return context.seal_unit(context.unit_record(Tier.WARM))
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
@@ -99,19 +111,21 @@ class TableWarmToCold(SinglePassTransitionEffects):
         return validate_and_export(context, warm_relation(context, context.stored_columns()), keyed_table)
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Stream the unit into a Parquet object without validation."""
+        """Export the rows to a Parquet file on S3, without running the data quality checks."""
         columns = context.stored_columns()
         return write_object(context, warm_relation(context, columns), columns)
 
     def verify(self, context: MoveContext) -> MoveRecord:
-        """Read the whole object back and compare it with the source."""
+        """Read the uploaded Parquet file back, and compare its checksum and row count with those of the warm rows."""
         columns = context.stored_columns()
         fingerprint = verify_object(context, warm_relation(context, columns), columns)
         require_no_lost_rows(context, context.unit_record(Tier.WARM), fingerprint.row_count)
         return context.mark_verified(details=LakeFileDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
     def commit(self, context: MoveContext) -> MoveRecord:
-        """Publish the object and retire the warm partition in one transaction."""
+        """In one transaction, add the Parquet file to the Iceberg table and detach the warm partition, which is kept
+        for undo.
+        """
         unit = context.unit_record(Tier.WARM)
         with context.commit() as connection:
             record = publish_object(context, connection, replaces=None)

@@ -1,1 +1,3 @@
-"""Undo a move while its source is in the trash. Read undo_requests.py, then undo_unit.py."""
+"""Undo a move, which is possible until the cleanup job deletes the old copy. Read undo_requests.py, then
+undo_unit.py.
+"""

@@ -1,4 +1,6 @@
-"""What `tiering undo` calls: list what can be undone, compare it with the policy, and undo it with undo_unit.py."""
+"""The functions behind `tiering undo`: list the moves that can be undone, warn if the policy would repeat them, undo
+them.
+"""
 
 from __future__ import annotations
 
@@ -34,16 +36,16 @@ class UndoableMove:
     """A move as `tiering undo` reports it: either one that can be undone, or the result of undoing it.
 
     Attributes:
-        move_id: the unit's latest move.
-        returns_to: the unit's tier afterwards.
-        row_count: of the move or, once it is undone, of the copy that has returned.
-        late_count: the rows that were given back to the hot tier.
-        until: when the sweep may destroy a copy that is needed; None while the unit is held.
-        refusal: why it is not undone, and what to do.
-        warning: what the policy will do at its next run.
-        delete: the number of the delete that the move is part of.
-        update: likewise for an update.
-        skipped_keys: the rows that the undo of an update has left as they are, each as text by key column.
+        move_id: The id of the time range's latest move.
+        returns_to: The tier in which the time range is after the undo.
+        row_count: The number of rows that were moved or, after the undo, the number in the restored copy.
+        late_count: The number of merged rows that the undo put back into the hot tier.
+        until: The time from which the cleanup job may delete a copy that the undo needs. None during a legal hold.
+        refusal: Why the move is not undone, and what the user can do about it.
+        warning: What the next scheduled run will do after the undo, such as repeat the move.
+        delete: The number of the `tiering delete` operation that made this move, if any.
+        update: The number of the `tiering update` operation that made this move, if any.
+        skipped_keys: The keys of the rows that the undo of an update left unchanged. Each maps key columns to text.
     """
 
     unit: str
@@ -64,7 +66,10 @@ class UndoableMove:
 
 
 def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:
-    """List the units of a dataset, or the one that starts at `begin`, whose last move can be undone. Read-only."""
+    """List the last move of each of a dataset's time ranges, if it can still be undone. This changes nothing.
+
+    With `begin`, consider only the time range that starts then.
+    """
     require_definition(stores, dataset)
     trash: dict[datetime, list[TrashRecord]] = defaultdict(list)
     for item in stores.ledger.trash(dataset.name):
@@ -92,7 +97,7 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
 
 @dataclass(frozen=True, slots=True)
 class _PlannerInputs:
-    """Predicts whether the policy would expire or move a unit again after an undo."""
+    """Predicts whether the dataset's policy would expire or move a time range again after an undo."""
 
     dataset: Dataset
     now: datetime
@@ -147,7 +152,7 @@ def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_he
 
 
 def nothing_to_undo_error(stores: Stores, unit: Unit) -> errors.NotFound:
-    """Build the error for a unit that has nothing to undo."""
+    """Build the NotFound error for a time range that has no move that can be undone."""
     record = stores.ledger.unit(unit.dataset, unit.begin)
     if record is None:
         cause = "this time range has not been moved out of the hot tier, so there is no move to undo"
@@ -173,8 +178,8 @@ def undo_moves(
     If an undo fails, its `refusal` is set and the other undos continue.
 
     Raises:
-        NotReconciled: the stores diverge after a restore or failover.
-        LeaseHeld, HeldError: an erasure is running, or is unfinished.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
+        LeaseHeld, HeldError: An erasure of personal data is running, or is unfinished.
     """
     # Only an undone expiry changes query results. Any other undo changes where the rows are stored.
     has_expiry = any(move.transition is Transition.EXPIRE for move in moves)
@@ -210,10 +215,10 @@ def _undo_move(
 
 
 def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str) -> int:
-    """Cancel unfinished expiries that the current policy no longer calls for, and return their number.
+    """Cancel unfinished expiries that the current retention policy no longer calls for, and return their number.
 
-    Only units that have not expired yet are affected. A stopped run leaves such expiries open, and they would block
-    every other move of their units.
+    Only time ranges that have not expired yet are affected. An interrupted run leaves such expiries behind, and they
+    would block every other move of their time ranges.
     """
     moves = [move for move in stores.ledger.moves(dataset.name, OPEN_STATES) if move.transition is Transition.EXPIRE]
     if not moves:

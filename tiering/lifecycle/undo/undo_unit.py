@@ -1,10 +1,10 @@
-"""Undo a unit's latest moves by restoring its earlier copies from the trash.
+"""Undo the latest moves of one time range by restoring the old copies that the moves kept.
 
-plan/undo.py chooses the copies, and tables/undo.py and documents/undo.py bring them back. One transaction of the ledger
-switches the unit over, under a new generation, so that repeating a move never reuses the name of an earlier copy. The
-replaced copy becomes trash; nothing is destroyed.
+plan/undo.py chooses the copies, and tables/undo.py and documents/undo.py bring them back. One transaction in the
+metadata database switches the time range over. It increases the time range's version number (generation), so that
+repeating a move never reuses the name of an earlier copy. The replaced copy is kept in turn, so nothing is deleted.
 
-A *rescue* is the undo of a unit whose present copy is missing. It goes back to the newest complete copy in the trash.
+A *rescue* is an undo for a time range whose current copy is missing. It goes back to the newest complete old copy.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 @dataclass(frozen=True, slots=True)
 class UndoResult:
-    """The result of an undo: the number of rows in the restored copy, and of late rows that were put back."""
+    """The result of an undo: the rows in the restored copy (`row_count`) and put back into the hot tier
+    (`late_count`).
+    """
 
     plan: UndoPlan
     row_count: int
@@ -53,22 +55,25 @@ class UndoResult:
 
     @property
     def recovered_count(self) -> int:
-        """The number of rows that a rescue recovered, at most as many as the missing copy had."""
+        """The number of rows recovered from older copies after the current copy was lost, at most as many as that copy
+        had.
+        """
         return min(self.row_count + self.late_count, self.plan.present.row_count)
 
 
 def return_to_superseded(
     stores: Stores, dataset: Dataset, begin: datetime, now: datetime, actor: str
 ) -> UndoResult | None:
-    """Recover a unit whose current copy is missing from its older copies, without reading the missing copy.
+    """Recover a time range whose current copy is missing by going back to the older copies that were kept for undo.
 
-    An open move of the unit is cancelled. If the Iceberg table's metadata is missing too, the table is left as it is.
+    An unfinished move of the time range is cancelled. If the Iceberg table's metadata is missing too, the table is left
+    as it is.
 
     Returns:
-        None if there is no usable copy; then nothing was changed.
+        The result, or None if there is no usable copy. In that case nothing was changed.
 
     Raises:
-        LeaseHeld: a run is moving the unit.
+        LeaseHeld: Another process is moving the time range.
     """
     return return_unit(stores, dataset, begin, now, actor, "its copy is missing", is_missing=True)
 
@@ -84,16 +89,14 @@ def return_unit(
     is_missing: bool = False,
     latest_id: int | None = None,
 ) -> UndoResult | None:
-    """Undo a unit's last move, and cancel any open move. Return None if the trash holds no usable copy.
+    """Undo the last move of a time range, and cancel any unfinished move. Return None if no usable old copy exists.
 
-    Can be killed at any time.
-
-    With `latest_id`, nothing is undone unless the move with that id is still the unit's last. `is_missing` selects
-    a rescue, which may undo several moves.
+    This is safe to interrupt. With `latest_id`, nothing is undone unless the move with that id is still the last one.
+    Set `is_missing` if the current copy is lost. Several moves may then be undone to reach a complete copy.
 
     Raises:
-        LeaseHeld: a run is moving the unit.
-        CorruptCopy: the superseded copy is damaged; the unit stays as it is.
+        LeaseHeld: Another process is moving the time range.
+        CorruptCopy: The old copy is damaged. The time range stays as it is.
     """
     record = stores.ledger.unit(dataset.name, begin)
     if record is None:
@@ -133,7 +136,9 @@ def return_unit(
 
 
 def _is_rescue_outdated(stores: Stores, dataset: Dataset, plan: UndoPlan, now: datetime) -> bool:
-    """Return whether a rescue would use a lake object that is past its undo window, and lose merges or deletes."""
+    """Return whether a recovery would go back to a Parquet file past its undo window, and so lose later merges or
+    deletes.
+    """
     if plan.copy is None or plan.copy.store != "lake":
         return False
     if add_span(plan.copy.trashed_at, stores.policies.undo_window) > now:
@@ -144,7 +149,7 @@ def _is_rescue_outdated(stores: Stores, dataset: Dataset, plan: UndoPlan, now: d
 def _usable_trash(
     stores: Stores, dataset: Dataset, items: Sequence[TrashRecord], moves: Sequence[MoveRecord]
 ) -> list[TrashRecord]:
-    """Return the trash items that a move recorded and that still exist."""
+    """Return the old copies among `items` that still exist and belong to a move that has not been undone."""
     by_id = {move.move_id: move for move in moves if not move.details.undone_generation}
 
     def trash_exists(item: TrashRecord, move: MoveRecord) -> bool:
@@ -158,9 +163,10 @@ def _usable_trash(
 def _trashed_object_record(
     stores: Stores, item: TrashRecord, moves: Sequence[MoveRecord], unit: Unit
 ) -> UnitRecord | None:
-    """Build a unit record for a trashed lake object; None if the object is missing or its size or hash differs.
+    """Build the metadata record for an old Parquet file that was kept for undo.
 
-    The description comes from the move that trashed the object or, for earlier releases, from the move that wrote it.
+    Return None if the file is missing, or if its size or hash is wrong. The details come from the move that replaced
+    the file or, for earlier releases, from the move that wrote it.
     """
     copies = [move.details.superseded for move in moves if move.move_id == item.move_id and move.details.superseded]
     copies += [_written_copy(move) for move in moves if move.target == item.location and move.lake_file.sha256]
@@ -195,7 +201,7 @@ def _written_copy(move: MoveRecord) -> SupersededCopy:
 
 @dataclass(frozen=True, slots=True)
 class _UnitUndo:
-    """One unit's undo, inside the ledger's transaction."""
+    """Reverses the latest moves of one time range. It runs inside the transaction that records the undo."""
 
     context: MoveContext
     connection: Connection
@@ -209,7 +215,7 @@ class _UnitUndo:
         open_move_id: int | None,
         reason: str,
     ) -> UndoResult:
-        """Bring the copies back and record the result."""
+        """Restore the old copies, mark the moves as undone, and write the audit entry."""
         context = self.context
         connection = self.connection
         plan = self.plan
@@ -240,9 +246,10 @@ class _UnitUndo:
         return UndoResult(plan, rows, late_count)
 
     def _undo_files(self, unit: Unit) -> UnitRecord | None:
-        """Undo the expiry of a unit of files, whose objects still exist, and return its new ledger record.
+        """Undo the expiry of a time range of files, which have not been deleted yet, and return its new metadata
+        record.
 
-        Return None for the STANDARD storage class, whose units have no record.
+        Return None for files in the STANDARD storage class, for which Tiering keeps no record.
         """
         trash.remove_from_trash(self.connection, self.plan.items)
         move = self.plan.move
@@ -268,10 +275,13 @@ class _UnitUndo:
         items: Sequence[TrashRecord],
         open_moves: Sequence[MoveRecord],
     ) -> tuple[UnitRecord | None, int]:
-        """Undo the moves of a table's or collection's unit. The hot tier is changed first, as readers lock it first.
+        """Undo the moves of one time range of a table or a MongoDB collection.
+
+        The hot tier is changed first, because queries lock it first.
 
         Returns:
-            The unit's new record, or None if it is hot again, and the number of late rows that were given back.
+            The time range's new record, or None if it is hot again, and the number of merged rows that were put back
+            into the hot tier.
         """
         context = self.context
         connection = self.connection
@@ -303,9 +313,10 @@ class _UnitUndo:
         return record, late_count
 
     def _announce_restored_rows(self, late_count: int) -> None:
-        """Record in a separate, immediate commit that rows are back in the hot tier.
+        """Record that rows are back in the hot tier, in a separate transaction that commits at once.
 
-        The audit entry makes running queries restart. The new high-water mark reveals a later restore of the hot store.
+        The audit entry makes running queries restart. The restore detection markers are advanced, so that a later
+        restore of the hot database, which would lose these rows, is noticed.
         """
         stores = self.context.stores
         unit = self.plan.present.unit
@@ -314,7 +325,7 @@ class _UnitUndo:
         marks.advance_marks(stores, marks.stores_of(stores, self.context.dataset))
 
     def _verified_object(self, unit: Unit, moves: Sequence[MoveRecord]) -> UnitRecord:
-        """Verify the hash of the lake object to be restored, and return its record.
+        """Verify the hash of the old Parquet file that the undo restores, and return the file's metadata record.
 
         For an object in deep archive, only the metadata is checked.
         """
@@ -333,7 +344,9 @@ class _UnitUndo:
         return record
 
     def _switch_objects(self, restored_copy: UnitRecord | None) -> None:
-        """Replace the current lake object with the restored one in the Iceberg table, and update the trash."""
+        """Replace the current Parquet file with the restored one in the Iceberg table, and list the replaced file for
+        cleanup.
+        """
         stores = self.context.stores
         name = self.context.dataset.name
         present_copy = self.plan.present

@@ -1,1 +1,4 @@
-"""Bring tiered units back to the hot tier. Read api.py, then effects.py, and tables.py or documents.py."""
+"""`tiering untier`: move data from the warm and cold tiers back to the hot tier.
+
+Read api.py, then effects.py, and then tables.py or documents.py.
+"""

@@ -1,22 +1,24 @@
-"""Bring units back to the hot tier, and keep them there.
+"""The functions behind `tiering untier`, which moves time ranges back to the hot tier and keeps them there.
 
-The range is marked as kept first, so that no move begins in it. Then each unit is copied to the hot store and verified,
-and one transaction removes it from the ledger and trashes its warm or cold copy. A table's rows arrive in a sealed
-table, and reach the application only after that commit, so a repeated run cannot bring back a row that it has deleted.
+The requested period is first marked to be kept hot, so that no new move begins in it. Each time range is then copied to
+the hot database and verified. One transaction removes it from Tiering's metadata and leaves its warm or cold copy to
+the cleanup job.
 
-The application may delete a row as soon as it returns, and the process may be killed. A unit is therefore loaded into a
-sealed table and verified, and then moved by statements that delete what they insert, so no row returns twice. In
-MongoDB, each batch commits with a journal entry.
+The application may delete a row as soon as it returns, and the process may be killed, so a repeated run must not bring
+a row back twice. A table's rows are therefore loaded into a read-only holding table, and reach the application only
+after that transaction, through statements that delete what they insert. In MongoDB, each batch commits together with a
+journal entry.
 
 Rows are written twice, in short transactions (lifecycle/tables/stage.py). A delete or an erasure does not wait for the
-load, but makes it start again. For a collection, a ledger transaction stays open while a unit loads. No scheduled run
-completes a killed untier, so it is reported until every unit of its range has returned (lifecycle/unfinished.py).
+load, but makes it start again. For a collection, a metadata transaction stays open while a time range loads. No
+scheduled run completes an interrupted untier, so it is reported until all of its time ranges have returned
+(lifecycle/unfinished.py).
 
 Rejected alternatives:
 
-- One `INSERT … SELECT` per unit. Its foreign key checks lock the referenced rows until it ends, a migration that waits
-  for it blocks every writer, and it cannot wait for replicas.
-- `ON CONFLICT DO NOTHING` from the lake file, repeated after a crash. It brings back deleted rows, and drops a row
+- One `INSERT … SELECT` per time range. Its foreign key checks lock the referenced rows until it ends, a migration
+  that waits for it blocks every writer, and it cannot wait for replicas.
+- `ON CONFLICT DO NOTHING` from the Parquet file, repeated after a crash. It brings back deleted rows, and drops a row
   whose key was reused, without an error.
 """
 
@@ -69,10 +71,10 @@ SEALED = "sealed"
 
 @dataclass(frozen=True, slots=True)
 class TieredUnit:
-    """A moved unit that an untier can bring back, with the outcome once it has tried.
+    """A time range that `tiering untier` can move back to the hot tier, with the outcome once that has been tried.
 
     Attributes:
-        tier: "warm", "cold", or "sealed" for rows on their way between tiers.
+        tier: Where the rows are: "warm", "cold", or "sealed" for rows on their way between tiers.
     """
 
     unit: Unit
@@ -82,12 +84,12 @@ class TieredUnit:
 
     @property
     def problem(self) -> str:
-        """Why some or all of the unit's rows have not returned."""
+        """The reason why some or all of the rows could not be moved back to the hot tier, or an empty string."""
         return self.handover.problem
 
     @property
     def returned_count(self) -> int:
-        """The number of its rows that have come back."""
+        """The number of rows of the time range that are back in the hot tier."""
         if self.problem and not self.handover.withheld_count:
             return 0
         return max(0, self.row_count - self.handover.withheld_count - self.handover.removed_count)
@@ -96,7 +98,10 @@ class TieredUnit:
 def list_tiered_units(
     stores: Stores, dataset: Dataset, begin: datetime | None = None, end: datetime | None = None
 ) -> list[TieredUnit]:
-    """List what `untier_dataset` would bring back, oldest first, and children before their parent. Read-only."""
+    """List the time ranges that `untier_dataset` would move back to the hot tier, without changing anything.
+
+    The oldest come first, and child tables come before their parent.
+    """
     _validate_request(dataset, begin, end)
     require_no_drop(stores, dataset, "untier")
     for member in dataset.family:
@@ -127,14 +132,15 @@ def untier_dataset(
     actor: str,
     progress: Callable[[str, int], None] = lambda unit, total: None,
 ) -> list[TieredUnit]:
-    """Bring back the units that overlap `[begin, end)`, with their children. Can be killed and repeated.
+    """Move the time ranges that overlap `[begin, end)` back to the hot tier, together with the rows of child tables.
 
-    A unit that cannot come back stays readable and has a `problem` in the result. The others go on.
+    This is safe to interrupt and repeat. A time range that cannot be moved back stays readable and has a `problem` in
+    the result. The others are still moved.
 
     Raises:
-        BadArgument: the range is empty, or the dataset is a child or consists of files.
-        NotReconciled: the stores diverge after a restore or failover.
-        SchemaMismatch: the returning rows would stop a subscriber. Nothing was changed.
+        BadArgument: The period is empty, or the dataset is a child table or consists of files.
+        NotReconciled: A database was restored or failed over, and `tiering reconcile` has not run yet.
+        SchemaMismatch: The returning rows would break a logical replication subscriber. Nothing was changed.
     """
     _validate_request(dataset, begin, end)
     with begin_operation(stores, Operation.UNTIER, actor, dataset.family):
@@ -153,10 +159,13 @@ def untier_dataset(
 def resume_tiering(
     stores: Stores, dataset: Dataset, begin: datetime | None, end: datetime | None, actor: str
 ) -> list[tuple[datetime, datetime]]:
-    """Let the policy move the units that overlap `[begin, end)` again. Return the ranges that are still kept.
+    """Let the policy move the time ranges that overlap `[begin, end)` again, after `tiering untier` has kept them hot.
+
+    Return the periods that are still kept in the hot tier.
 
     Raises:
-        PermanentError: an interrupted `untier` has left one of them half copied, or a partition has withheld rows.
+        PermanentError: One of the time ranges is only partly back in the hot tier, because `tiering untier` was
+            interrupted or the table rejected some rows.
     """
     with begin_operation(stores, Operation.RESUME_TIERING, actor, dataset.family):
         ranges = list_kept_ranges(stores, dataset)
@@ -237,7 +246,7 @@ def _stored_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
 def _set_kept_hot(
     stores: Stores, dataset: Dataset, begin: datetime | None, end: datetime | None, actor: str, *, is_kept: bool
 ) -> None:
-    """Set or clear the keep-hot mark for every unit that overlaps the time range."""
+    """Set or clear the flag that keeps data in the hot tier, for every time range that overlaps `[begin, end)`."""
     grid = read_grid(stores, dataset)
     begin = begin and grid.unit_at(begin)[0]
     end = end and grid.unit_at(end - datetime.resolution)[1]
@@ -259,7 +268,9 @@ def _day_at_or_after(at: datetime) -> date | None:
 
 
 def close_finished_untiers(stores: Stores, dataset: Dataset) -> None:
-    """Mark an untier as finished once each of its units is hot again or is no longer marked to be kept hot."""
+    """Mark each `tiering untier` operation as finished if all of its time ranges are back or no longer need to be kept
+    hot.
+    """
     with stores.warm.transaction("untier", dataset.name) as connection:
         untiers = [work for work in read_open_work(connection, [dataset.name]) if work.kind is WorkKind.UNTIER]
         ranges = kept_ranges(connection, dataset.name)
@@ -280,9 +291,9 @@ def close_finished_untiers(stores: Stores, dataset: Dataset) -> None:
 def untier_units(
     stores: Stores, units: Sequence[TieredUnit], now: datetime, actor: str, progress: Callable[[str, int], None]
 ) -> list[TieredUnit]:
-    """Move units in keep-hot ranges back to the hot tier. The caller must hold `Lock.UNTIER`.
+    """Move these time ranges, which must be marked to be kept hot, back to the hot tier, and return their outcomes.
 
-    The result also includes the affected units of child datasets.
+    The caller must hold `Lock.UNTIER`. The result also includes the affected time ranges of child datasets.
     """
     stuck_units: dict[datetime, str] = {}
     results = {(entry.unit.dataset, entry.unit.begin): entry for entry in units}
@@ -313,7 +324,11 @@ def untier_units(
 
 
 def _cancel_open_move(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str) -> None:
-    """Cancel the unit's open move. If a committed move is unfinished, finish it and raise CommitConflict."""
+    """Cancel the time range's uncommitted move, if it has one.
+
+    If a committed move has not yet removed its source, finish that move and raise CommitConflict, so that the caller
+    retries.
+    """
     with stores.warm.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if move_id := takeover.take_unit(connection, unit, "untier"):
             context = MoveContext(stores, dataset, stores.ledger.read_move(move_id), now, actor)
@@ -328,7 +343,7 @@ def _cancel_open_move(stores: Stores, dataset: Dataset, unit: Unit, now: datetim
 
 
 def _recall_unit(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str) -> None:
-    """Copy a warm or cold unit to the hot store, and make that the authoritative copy."""
+    """Copy a warm or cold time range to the hot database, and make queries read it from there."""
     effects = _effects_of(dataset)
     marks.guard_move(stores, "untier", marks.stores_of(stores, dataset), advances=False)
     effects.prepare_hot_store(stores, dataset)
@@ -342,7 +357,10 @@ def _recall_unit(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, ac
 def _commit_recall(
     stores: Stores, dataset: Dataset, old_copy: UnitRecord, now: datetime, actor: str, copy_to_hot: CopyToHot
 ) -> None:
-    """Remove a unit from the ledger and trash its copy, once the hot store has the rows."""
+    """Finish copying a time range to the hot database, and remove it from Tiering's record of moved data.
+
+    The warm or cold copy is kept until the cleanup job deletes it.
+    """
     unit = old_copy.unit
     needs = marks.stores_of(stores, dataset)
     with stores.warm.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:

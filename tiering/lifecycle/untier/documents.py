@@ -1,13 +1,14 @@
-"""Untier a collection's unit: insert its documents into the hot collection, byte for byte.
+"""`tiering untier` for MongoDB: insert a time range's moved documents back into the hot collection, byte for byte.
 
-A hot version wins, unless the two are in conflict. Then the whole unit stays: if the others returned while it kept its
-copy, their updates would look like upserts too.
+If the hot collection already has a document with the same `_id`, that version is kept, unless the two are in conflict.
+After a conflict, the whole time range stays moved: if the other documents returned while the moved copy remained, their
+updates would look like upserts too.
 
 The application sees each batch at once, and may delete from it. A journal beside the collection therefore lists the
 documents that have returned, so that a repeated run leaves them out.
 
-A document that an index of the application refuses is withheld, and the others return. The unit then stays tiered with
-its whole copy, until a later run finds nothing to withhold.
+A document that one of the application's indexes rejects is left behind ("withheld"), and the others return. The whole
+moved copy is then kept until a later run has no rejected documents.
 """
 
 from __future__ import annotations
@@ -49,31 +50,37 @@ from tiering.stores.progress import Progress
 
 
 class DocumentUntier(UntierEffects):
-    """Brings a collection's unit back in batches."""
+    """Moves one time range of a MongoDB collection back to the hot tier, in batches."""
 
     def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether an untier has already put some of the unit's documents into the hot collection.
+        """Return whether an earlier `tiering untier` has already put some of the time range's documents into the hot
+        collection.
 
-        If the unit then remained tiered, deleting such a document would make its moved copy visible again.
+        If the moved copy then stayed in use, deleting such a document would make its moved version visible again.
         """
         return has_entries(stores.hot_documents, unit, _last_hot_move_id(stores, unit))
 
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
-        """Do nothing: whether the collection can take a unit depends on its documents."""
+        """Do nothing. A collection needs no preparation, and the documents are checked when they are copied."""
 
     def recall(self, stores: Stores, dataset: Dataset, old_copy: UnitRecord, actor: str, commit: CommitRecall) -> None:
-        """Copy the documents to the hot collection entirely under the unit's lock, as inserts cannot be undone."""
+        """Copy a time range's documents to the hot collection.
+
+        All of the work is done inside `commit`, while the time range is locked, because the inserts cannot be rolled
+        back.
+        """
         commit(self._copy_to_hot)
 
     @contextmanager
     def _copy_to_hot(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[None]:
-        """Insert the unit's documents into the hot collection, and then run the `with` block.
+        """Insert a time range's moved documents into the hot collection, and then run the `with` block.
 
         Raises:
-            FingerprintMismatch, CorruptCopy: the lake file does not match the ledger. Nothing was changed.
-            SchemaMismatch: a TTL index would delete documents. Nothing was changed.
-            DocumentsWithheld: indexes refuse some documents. The unit keeps its copy.
-            DocumentConflict: a hot document must not replace its version in the unit, likewise.
+            FingerprintMismatch, CorruptCopy: The Parquet file does not match Tiering's metadata. Nothing was changed.
+            SchemaMismatch: A TTL index would delete documents. Nothing was changed.
+            DocumentsWithheld: Indexes reject some documents. The moved copy stays in use.
+            DocumentConflict: A document in the hot collection conflicts with its moved version. The moved copy stays in
+                use.
         """
         stores = context.stores
         dataset = context.dataset
@@ -107,20 +114,26 @@ class DocumentUntier(UntierEffects):
         yield
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
-        """Record the unit's warm documents as trash, for the sweep to delete."""
+        """Record that the time range's documents in the warm collection are obsolete, so that the cleanup job deletes
+        them.
+        """
         clear_superseded(connection, old_copy.unit)
         trash_warm_range(context, connection)
 
     def hand_over_rows(
         self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
     ) -> dict[str, Handover]:
-        """Delete the unit's journal entries. All documents are already hot, so there is nothing to report."""
+        """Delete the journal of the documents that were moved back. Return an empty result, because they are all hot
+        already.
+        """
         forget_journal(stores.hot_documents, unit)
         return {}
 
 
 def find_withheld_documents(stores: Stores, dataset: Dataset) -> Iterator[Obstacle]:
-    """Report the units that are still tiered because an untier has withheld some of their documents. Read-only."""
+    """Report the time ranges that `tiering untier` could not finish because an index rejected some of their
+    documents.
+    """
     if not (causes := list_withheld(stores.hot_documents, dataset.name)):
         return
     with stores.warm.transaction("list kept ranges of", dataset.name, read_only=True) as connection:
@@ -153,9 +166,10 @@ def _describe_remedy(dataset: Dataset) -> str:
 
 
 def _read_returning(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[RawBatch]:
-    """Yield the current version of each of a unit's moved documents.
+    """Yield batches with the current version of each moved document of a time range.
 
-    If a cold unit has warm documents, they changed during the export, and so take precedence over the lake file.
+    If a cold time range also has documents in the warm collection, they changed during the export, and so take
+    precedence over the Parquet file.
     """
     yield from collections.warm_collection_of(context).read(old_copy.unit)
     if old_copy.tier is Tier.COLD:
@@ -191,16 +205,19 @@ def _require_unexpired(context: MoveContext, batches: Iterator[RawBatch]) -> Non
 
 
 def _last_hot_move_id(stores: Stores, unit: Unit) -> int:
-    """Return the id of the unit's last move out of the hot collection, or 0.
+    """Return the id of the time range's last move out of the hot collection, or 0.
 
-    Journal entries are tied to this id, so a new move invalidates those of earlier untiers.
+    The journal of `tiering untier` is tied to this id, so a new move invalidates earlier journal entries.
     """
     moves = stores.ledger.moves(unit.dataset, tuple(State), unit.begin)
     return max((m.move_id for m in moves if m.transition in (Transition.HOT_TO_WARM, Transition.MERGE)), default=0)
 
 
 def trash_warm_range(context: MoveContext, connection: Connection) -> None:
-    """Record the unit's range of the warm collection as trash. Readers ignore it while the unit is hot."""
+    """Mark a time range's documents in the warm collection for deletion by the cleanup job.
+
+    Queries ignore those documents while the time range is hot.
+    """
     context.record_trash(
         connection, "documents", trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
     )

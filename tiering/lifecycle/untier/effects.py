@@ -1,4 +1,4 @@
-"""The interface through which an untier moves a table's or a collection's unit back to the hot tier.
+"""The interface through which `tiering untier` moves a time range of a table or a collection back to the hot tier.
 
 The methods that make changes are called in the order in which they are defined.
 """
@@ -21,22 +21,25 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
 CopyToHot = Callable[[MoveContext, Connection, UnitRecord], AbstractContextManager[None]]
-"""A context manager that puts a verified copy of a unit into the hot store.
+"""A context manager that puts a verified copy of a time range into the hot database.
 
-The caller removes the unit from the lake inside the `with` block.
+Inside the `with` block, the caller removes the time range's Parquet file from the Iceberg table.
 """
 CommitRecall = Callable[[CopyToHot], None]
-"""Runs a `CopyToHot` in the transaction that removes the unit from the ledger; CommitConflict if it has changed."""
+"""A function that runs a `CopyToHot` in the transaction that removes the time range from Tiering's metadata.
+
+It raises CommitConflict if the time range has changed since it was read.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """Counts of a unit's rows that an untier withheld, removed or changed instead of restoring them unchanged.
+    """What `tiering untier` did with those rows of a time range that it could not put back unchanged.
 
     Attributes:
-        withheld_count: rows that the table refuses, or whose parent or child it refuses.
-        removed_count: rows that ON DELETE CASCADE has moved to `trash_table`.
-        changed_count: references that ON DELETE SET NULL or SET DEFAULT has changed.
+        withheld_count: The number of rows left behind because the table rejects them, their parent or their child.
+        removed_count: The number of rows that ON DELETE CASCADE has moved to `trash_table`.
+        changed_count: The number of references that ON DELETE SET NULL or SET DEFAULT has changed.
     """
 
     problem: str = ""
@@ -47,37 +50,47 @@ class Handover:
 
 
 class DocumentsWithheld(errors.PermanentError):
-    """Raised when indexes rejected `withheld_count` documents during an untier.
+    """Raised when indexes of the hot collection reject `withheld_count` of the documents that are being moved back.
 
-    The other documents are hot again, and the unit's warm or cold copy is kept.
+    The other documents are hot again, and the time range's warm or cold copy is kept.
     """
 
     withheld_count = 0
 
 
 class UntierEffects(Protocol):
-    """The store-specific steps of an untier of one unit. `connection` is the ledger's open transaction."""
+    """The database-specific steps of moving one time range back to the hot tier, implemented for PostgreSQL and
+    MongoDB.
+
+    In each method, `connection` is the open transaction in Tiering's metadata database.
+    """
 
     def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether an interrupted untier has left rows of a tiered unit in the hot store."""
+        """Return whether an interrupted `tiering untier` has copied only some of a time range's rows to the hot
+        database.
+        """
 
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
-        """Make the hot store ready for the rows, or raise why it cannot take them."""
+        """Prepare the hot database for the returning rows, or raise an error that says why it cannot take them."""
 
     def recall(self, stores: Stores, dataset: Dataset, old_copy: UnitRecord, actor: str, commit: CommitRecall) -> None:
-        """Copy a unit to the hot store. Do the work that needs no lock first, and pass the rest to `commit`."""
+        """Copy a warm or cold time range to the hot database. Do the work that needs no lock first, and pass the rest
+        to `commit`.
+        """
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
-        """Put the unit's warm copy in the trash."""
+        """Take the time range's warm copy out of use, and keep it until the cleanup job deletes it."""
 
     def hand_over_rows(
         self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
     ) -> dict[str, Handover]:
-        """Make the rows visible to the application. Return what was withheld, removed or changed, by dataset."""
+        """Make the returned rows visible to the application. Return the counts of rejected, removed and changed rows by
+        dataset.
+        """
 
 
 def require_same_copy(old_copy: UnitRecord, present_copy: UnitRecord | None) -> None:
-    """Raise CommitConflict if a delete or an erasure has replaced the copy that an untier is reading."""
+    """Raise CommitConflict if a delete or an erasure has replaced the stored copy that `tiering untier` is reading."""
     if present_copy != old_copy:
         raise errors.CommitConflict(
             "untier",
@@ -88,7 +101,7 @@ def require_same_copy(old_copy: UnitRecord, present_copy: UnitRecord | None) -> 
 
 
 def verify_returned_rows(unit: Unit, row_count: int, expected: Fingerprint, actual: Fingerprint) -> None:
-    """Raise FingerprintMismatch unless the rows have the expected fingerprint and the ledger's row count."""
+    """Raise FingerprintMismatch unless the rows being moved back have the expected checksum and row count."""
     differences = list(expected.differences(actual))
     if actual.row_count != row_count:
         differences.append(f"the stored copy has {actual.row_count:,} rows, but Tiering recorded {row_count:,}")

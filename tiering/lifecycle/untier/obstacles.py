@@ -1,6 +1,7 @@
-"""Find what makes an untier unsafe: a subscriber that still holds the rows, or a job that would drop them.
+"""Find what makes it unsafe to move rows back to the hot table with `tiering untier`.
 
-The other obstacles, which block moves, do not block an untier.
+That is a replication subscriber that still has the rows, or a TimescaleDB retention job that would drop them. The other
+problems that block moves do not block `tiering untier`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 
 def find_untier_obstacles(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:
-    """List what makes the return of some units unsafe, unless it is acknowledged. Read-only."""
+    """List the replication subscribers and retention jobs that make it unsafe to move these time ranges back to the hot
+    table.
+
+    Problems that the policy file acknowledges are left out. This changes nothing.
+    """
     if dataset.form is not Form.TABLE or not units:
         return []
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
@@ -29,7 +34,9 @@ def find_untier_obstacles(stores: Stores, dataset: Dataset, units: Sequence[Unit
 
 
 def _find_subscriber_conflicts(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:
-    """List the publications that would send the units' rows a second time."""
+    """List the logical replication publications that would send the returning rows to their subscribers a second
+    time.
+    """
     conflicts = []
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         if not inventory.may_have_subscribers(connection):

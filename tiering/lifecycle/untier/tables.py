@@ -1,4 +1,6 @@
-"""Untier a table's unit: load it into a sealed table, verify that, and hand its rows to the application's table."""
+"""`tiering untier` for PostgreSQL: load a time range into a holding table, verify it, and move the rows to the hot
+table.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,7 @@ SEQUENCE_SCAN_BYTES = 512 << 20
 
 
 def list_sealed_units(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]]:
-    """List the units that have a sealed table, each with its row count."""
+    """List the time ranges whose rows are in a read-only holding table, between two tiers, each with its row count."""
     with stores.hot.transaction("list sealed units of", dataset.name) as connection:
         parent = partitions.sealed_parent(dataset.name)
         if not partitions.relation_exists(connection, parent):
@@ -71,21 +73,24 @@ def list_sealed_units(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]
 
 
 class TableUntier(UntierEffects):
-    """Brings a table's unit back through its sealed table."""
+    """Moves one time range of a PostgreSQL table back to the hot tier, by way of a read-only holding table."""
 
     def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether the unit has a sealed table."""
+        """Return whether the time range has rows in a holding table, as it does after an interrupted `tiering
+        untier`.
+        """
         return bool(find_sealed_table(stores, dataset, unit))
 
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
-        """Apply the application's latest migration to the companion tables."""
+        """Apply the hot table's latest column changes to Tiering's own tables for the dataset."""
         follow_migration(stores, dataset)
 
     def recall(self, stores: Stores, dataset: Dataset, old_copy: UnitRecord, actor: str, commit: CommitRecall) -> None:
-        """Load and verify a stage table, which the commit makes the unit's sealed table.
+        """Load the time range into a staging table in the hot database, verify it, and commit it as a read-only holding
+        table.
 
         Raises:
-            FingerprintMismatch, CorruptCopy: the copy does not match the ledger. Nothing was changed.
+            FingerprintMismatch, CorruptCopy: The stored copy does not match Tiering's metadata. Nothing was changed.
         """
         require_disk_budget(stores, "untier", old_copy)
         unit = replace(old_copy.unit, generation=1)
@@ -117,14 +122,17 @@ class TableUntier(UntierEffects):
             stage.retry_locks(lambda: commit(partial(_seal_stage, stage, leftover)))
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
-        """Move the unit's warm table to the trash."""
+        """Detach the time range's warm table, if it has one, and keep it until the cleanup job drops it."""
         if old_copy.tier is Tier.WARM:
             context.trash_partition(connection, old_copy, "warm")
 
     def hand_over_rows(
         self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
     ) -> dict[str, Handover]:
-        """Apply the foreign keys' ON DELETE actions to the sealed rows, and hand them to the application's table."""
+        """Move the rows from the holding table into the application's table, and return the outcome for each dataset.
+
+        If a row refers to a row that has been deleted meanwhile, the foreign key's ON DELETE action is applied first.
+        """
         if not (table := find_sealed_table(stores, dataset, unit)):
             return {}
         _advance_sequences(stores, dataset, table)
@@ -162,7 +170,9 @@ class TableUntier(UntierEffects):
 
 
 def _split_leftover(stores: Stores, dataset: Dataset, unit: Unit) -> SplitRelation | None:
-    """Return the sealed table that a killed untier left behind, split into pieces; None if there is none."""
+    """Return the holding table that an interrupted `tiering untier` left behind, split into batches, or None if there
+    is none.
+    """
     if not (table := find_sealed_table(stores, dataset, unit)):
         return None
     with stores.hot.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -171,7 +181,10 @@ def _split_leftover(stores: Stores, dataset: Dataset, unit: Unit) -> SplitRelati
 
 
 def _overlay_leftover(stage: Stage, dataset: Dataset, leftover: SplitRelation, columns: Sequence[Column]) -> None:
-    """Copy a leftover sealed table's rows over those in the stage table, because readers prefer its versions."""
+    """Copy the rows of an interrupted run's holding table into the staging table, replacing rows with the same key.
+
+    The holding table's versions win, because they are the ones that queries return.
+    """
 
     def remove_older_rows(connection: Connection, piece: Piece) -> int:
         statement = sql.SQL("DELETE FROM {} s USING (SELECT * FROM {}) e WHERE {}")
@@ -186,7 +199,10 @@ def _overlay_leftover(stage: Stage, dataset: Dataset, leftover: SplitRelation, c
 def _seal_stage(
     stage: Stage, leftover: SplitRelation | None, context: MoveContext, connection: Connection, old_copy: UnitRecord
 ) -> Iterator[None]:
-    """Turn the stage table into the unit's sealed table, taking the exclusive locks only after the `with` block."""
+    """Turn the staging table into a read-only holding table that queries read.
+
+    The exclusive locks are taken only after the `with` block has run.
+    """
     with context.hot_transaction(connection) as hot:
         stage.require_intact(hot)
         partitions.block_writes(hot, stage.table)
@@ -218,14 +234,19 @@ def _advance_sequences(stores: Stores, dataset: Dataset, table: str) -> None:
 
 
 def _has_orphans(stores: Stores, dataset: Dataset, table: str, tiered_tables: Collection[str]) -> bool:
-    """Return whether an ON DELETE action may apply to a row of a sealed table."""
+    """Return whether a row in a holding table refers to a deleted row, through a foreign key with an ON DELETE
+    action.
+    """
     with stores.hot.transaction("inspect", dataset.name) as connection:
         keys = list_action_keys(connection, dataset, tiered_tables)
     return any(sealed.count_rows(stores.hot, dataset, table, key.orphan_condition(dataset.name)) for key in keys)
 
 
 def count_withheld_rows(stores: Stores, dataset: Dataset, unit: Unit) -> dict[str, int]:
-    """Count a unit's withheld rows, by the name of the dataset and of its children. Empty if there are none."""
+    """Count the rows of a time range that the application's tables rejected during `tiering untier`, by dataset name.
+
+    Child datasets are included. The result is empty if no row was rejected.
+    """
     table = find_sealed_table(stores, dataset, unit)
     with stores.hot.transaction("count withheld rows of", unit.name) as connection:
         if not table or not sealed.is_withheld(connection, table):
@@ -234,7 +255,9 @@ def count_withheld_rows(stores: Stores, dataset: Dataset, unit: Unit) -> dict[st
 
 
 def is_partly_attached(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-    """Return whether an untier has reattached a unit's partition but withheld some of its rows."""
+    """Return whether `tiering untier` has reattached a time range's partition, but without some rows that were
+    rejected.
+    """
     table = partitions.hot_partition(replace(unit, generation=2))
     with stores.hot.transaction("find", unit.name) as connection:
         is_sealed = partitions.parent_table(connection, table) == partitions.sealed_parent(dataset.name)
@@ -245,11 +268,11 @@ def is_partly_attached(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
 def change_waiting_rows(
     stores: Stores, dataset: Dataset, unit: Unit, table: str, action: str, now: datetime, actor: str
 ) -> Iterator[tuple[Connection, WaitingRows]]:
-    """Open a transaction for changing a unit's rows before they are put back into the user's tables.
+    """Open a transaction for changing rows in a holding table before they are put back into the application's tables.
 
-    Yield the ledger's connection and the rows. When the block ends, record the trash tables and audit the changes.
-
-    A separate ledger commits first, so a crash cannot leave a trash table that the sweep does not know.
+    Yield a connection to the metadata database, and the rows. When the block ends, the changes are audited, and the
+    tables with the rows' old versions are recorded for cleanup. A separate metadata database commits first, so a crash
+    cannot leave such a table unrecorded.
     """
     for member in dataset.family:
         follow_migration(stores, member)

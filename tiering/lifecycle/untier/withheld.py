@@ -1,4 +1,4 @@
-"""List, correct and drop the rows that an untier has withheld, because the application's table refuses them."""
+"""List, correct and drop "withheld" rows: those that the application's table rejected during `tiering untier`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,13 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class WithheldChange:
-    """The result of correcting or dropping withheld rows: the count, their trash tables and the retried units."""
+    """The result of correcting or dropping rows that the application's table rejected during `tiering untier`.
+
+    Attributes:
+        row_count: The number of rows that were corrected or dropped.
+        trash_tables: The tables that keep the rows' old versions.
+        units: The outcome of trying again to move each affected time range back.
+    """
 
     row_count: int
     trash_tables: list[str]
@@ -42,7 +48,9 @@ class WithheldChange:
 
 
 def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | None) -> tuple[int, pa.Table]:
-    """Count the withheld rows that meet an SQL condition, and read up to `limit` of them as text. Read-only."""
+    """Count the rows rejected during `tiering untier` that match an SQL condition, and read up to `limit` of them as
+    text.
+    """
     operation = "list withheld rows of"
     tables = _list_withheld_tables(stores, dataset)
     times = _check_settings(stores, dataset, where, None) if tables else TIERING_TIMES
@@ -63,13 +71,13 @@ def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | Non
 def change_withheld(
     stores: Stores, dataset: Dataset, where: str, assignments: str | None, now: datetime, actor: str
 ) -> WithheldChange:
-    """Update the withheld rows that match `where`, or drop them if `assignments` is None. Then retry the untier.
+    """Update or drop the rows rejected during `tiering untier` that match `where`, and try again to move the rest back.
 
-    Each unit is changed in one transaction.
+    The rows are dropped if `assignments` is None. Each time range is changed in one transaction.
 
     Raises:
         BadArgument: PostgreSQL rejects the SQL.
-        HeldError: a unit with such rows is under legal hold.
+        HeldError: A time range with matching rows is under legal hold.
     """
     operation = Operation.CHANGE_WITHHELD.verb
     root = dataset.root
@@ -105,7 +113,9 @@ def change_withheld(
 
 
 def _check_settings(stores: Stores, dataset: Dataset, where: str, assignments: str | None) -> TimeSettings:
-    """Return the time zone and the date style for the owner's SQL, and warn if psql would read it differently."""
+    """Return the time zone and the date style for the user's SQL, and warn if psql would interpret the SQL
+    differently.
+    """
     settings = read_sql_settings(stores.hot, stores.warm)
     with stores.hot.transaction("list withheld rows of", dataset.name) as connection:
         rows = f"{partitions.regclass(partitions.sealed_parent(dataset.name))} {partitions.quote_name(dataset.name)}"
@@ -116,7 +126,11 @@ def _check_settings(stores: Stores, dataset: Dataset, where: str, assignments: s
 
 
 def _list_withheld_tables(stores: Stores, dataset: Dataset) -> dict[Unit, str]:
-    """Map units to the topmost parent's sealed tables that hold only withheld rows and have no open move."""
+    """Return, by time range, the holding tables with rows that the application's table rejected during `tiering
+    untier`.
+
+    For a child dataset, these are the tables of its topmost parent. Time ranges with an unfinished move are left out.
+    """
     if not dataset.is_tiered_table:
         hint = "Specify a PostgreSQL dataset whose rows Tiering moves."
         raise errors.BadArgument("list withheld rows of", dataset.name, "this dataset is not a tiered table", hint)
