@@ -1,4 +1,4 @@
-"""The policy file: parsing and validation, calendar arithmetic, and the data quality rules. No I/O.
+"""Parse and validate the policy file (policies.yaml) and its data quality rules. Nothing in this package does I/O.
 
 Start with parser.py. Sections with rules of their own have a module each, built on reader.py.
 """

@@ -42,7 +42,7 @@ KINDS = {
     StoreName.CONFIGURATION: (BackupKind.FULL,),
     StoreName.LAKE: (BackupKind.FULL,),
 }
-"""The kinds of backup that each store supports."""
+"""The kinds of backup that are supported for each database or other store."""
 
 LOG_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
 _STANZA = re.compile(r"\w[\w.-]*")
@@ -51,11 +51,11 @@ _LONGEST_DAY = timedelta(hours=25)
 
 @dataclass(frozen=True, slots=True)
 class BackupDue:
-    """The schedule status of one kind of backup.
+    """When one kind of backup of a store is next due, and whether the last one was missed.
 
     Attributes:
-        last_due_at: when the most recent backup should have started.
-        is_overdue: no backup of this kind, and no full backup, has started since then.
+        last_due_at: The time at which the most recent backup should have started.
+        is_overdue: Whether no backup of this kind, and no full backup, has started since the scheduled time.
     """
 
     store: StoreName
@@ -66,10 +66,10 @@ class BackupDue:
 
 
 def parse_strategy(text: str, file: str) -> BackupStrategy:
-    """Read the section from the text of a policy file. Without it, no store has a strategy.
+    """Parse the `backup_strategy` section from the text of a policy file. If it is absent, return an empty strategy.
 
     Raises:
-        PolicyError: the section is invalid.
+        PolicyError: The section is invalid.
     """
     at = PolicyKey(file, SECTION)
     sections = read_sections(text, at)
@@ -112,9 +112,10 @@ def _longest_proven_pause(rules: StoreStrategy) -> timedelta:
 
 
 def _full_lifetime(rules: StoreStrategy) -> timedelta:
-    """Return the longest time for which a store's full backup is kept.
+    """Return the longest time for which a full backup can be kept under these rules.
 
-    An infrequent full backup can outlive its retention, as one of the last two or as the base of later backups and WAL.
+    An infrequent full backup can outlive its retention period, because the last two are always kept, and because later
+    incremental backups and WAL depend on it.
     """
     pause = longest_pause(rules.schedules[0])
     if pause <= _LONGEST_DAY:
@@ -130,9 +131,10 @@ def read_long_term_window(document: Mapping[str, object], at: PolicyKey) -> time
 
 
 def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedelta:
-    """Return how long a superseded object must stay in the lake, so that every backup of PostgreSQL finds it.
+    """Return how long a replaced Parquet file must stay on S3, because a PostgreSQL backup may still refer to it.
 
-    That is the PITR window, if lake backups keep the object for the older full backups, and otherwise their retention.
+    This is normally the lifetime of PostgreSQL's full backups. If the S3 bucket has backups that are kept at least as
+    long, the point-in-time recovery window is enough.
     """
     if SECTION not in document:
         return timedelta()
@@ -195,7 +197,7 @@ def _read_test_restore(body: object, at: PolicyKey) -> RestoreSchedule | None:
 
 
 def proven_retention(interval: timedelta, log_window: timedelta | None) -> timedelta:
-    """Return the least retention of full backups that allows test restores at this interval."""
+    """Return the minimum retention period for full backups if they are test-restored only once per `interval`."""
     return interval + max(interval, log_window or timedelta())
 
 

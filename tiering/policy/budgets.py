@@ -1,4 +1,4 @@
-"""The keys of the section `sweep` that limit the disk space of moves, and the size of a run."""
+"""Parse the size limits in the policy file's `sweep` section: `disk_budget`, `wal_budget` and `run_budget`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SIZE = re.compile(rf"([0-9]{{1,6}}(?:\.[0-9]{{1,3}})?) ?({'|'.join(_UNITS)})")
 
 
 def read_budget(section: Mapping[str, object], at: PolicyKey) -> SpaceBudget:
-    """Read the budgets that the section sets."""
+    """Parse `disk_budget` and `wal_budget`, which limit the disk space and the WAL that moves may use."""
     sizes = {field: _read_size(section[key], at / key) for key, field in BUDGET_KEYS.items() if key in section}
     return SpaceBudget(**sizes)
 

@@ -10,13 +10,16 @@ from tiering.model import Dataset
 from tiering.policy.reader import PolicyKey
 
 CHILD_KEYS = ("parent", "table", "key", "append_only", "fingerprint", "suite", "sort", "acknowledge")
-"""The keys that a child may have. It inherits the others."""
+"""The keys that a child dataset may have in the policy file. It inherits its other settings from its parent."""
 
 
 def read_datasets(
     bodies: Mapping[Any, Any], read_dataset: Callable[[Any, Any], Dataset], at: PolicyKey
 ) -> tuple[Dataset, ...]:
-    """Read each dataset with `read_dataset`. A child follows its parent in the result, as it does in their moves."""
+    """Parse each entry of the `datasets` section with `read_dataset`, and link parents and children.
+
+    In the result, each child dataset comes after its parent, which is the order in which they are moved.
+    """
     parents = {
         name: (at / name / "parent").read_choice(body["parent"], list(map(str, bodies)), "dataset")
         for name, body in bodies.items()
@@ -47,7 +50,9 @@ def read_datasets(
 def _with_inherited_keys(
     body: Mapping[str, Any], parent: Dataset, root_body: Mapping[str, Any], at: PolicyKey
 ) -> dict[str, Any]:
-    """Add what a child inherits from the topmost parent, whose entry is `root_body`."""
+    """Return a child dataset's settings, completed with those that it inherits from its topmost parent
+    (`root_body`).
+    """
     root = parent.root
     if not parent.table:
         raise (at / "parent").error(

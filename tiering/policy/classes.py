@@ -1,8 +1,8 @@
-"""Parse the data classes: every top-level key of the policy file that is not a section.
+"""Parse the data classes of the policy file: named sets of ages at which data is moved, compressed and deleted.
 
-Released policy files have their classes at the top level and name no SQL file, and must keep working. Any other key
-than a section is therefore a class if it has ages. A missing table without `schema:` gets the shipped script of its
-name, if that has the key's columns.
+Policy files of earlier releases have their classes at the top level and name no SQL file, and must keep working. So
+every top-level key that is not a section is a class if it has ages. If a dataset's table is missing and it has no
+`schema:`, Tiering's bundled script of the same name creates the table, provided that the script has the key's columns.
 
 Taking MongoDB out of a policy does not stop the embedded server, because its data may be the only copy.
 
@@ -10,7 +10,7 @@ Rejected alternatives:
 
 - A section `classes:`: two notations for one thing, because the released one must stay.
 - `schema:` paths in the shipped policy: a copy in another directory would lose its tables.
-- Refuse an immovable policy in the parser: an upgrade would stop the backups of whoever has one.
+- Refusing a policy that moves nothing in the parser: an upgrade would stop the backups of whoever has one.
 - Options of `tiering up` for the servers: the policy file would no longer be the only place.
 """
 
@@ -32,7 +32,7 @@ STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
 IN_TIME_ORDER = ("hot_to_warm", "compression", "warm_to_cold", "retention")
 NEVER = ("–", "—", "-", "", "none", "never")
 ALL = "all"
-"""The name of the deployments that cover every class."""
+"""The name of the Prefect deployments that work on all data classes. No class may have this name."""
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
 _EXAMPLE = "{hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}"
@@ -44,7 +44,7 @@ def deployment_name(data_class: str) -> str:
 
 
 def read_classes(document: Mapping[str, object], sections: Collection[str], at: PolicyKey) -> dict[str, Policy]:
-    """Read the classes of a policy file, in file order."""
+    """Parse the data classes of a policy file, which are its top-level keys other than `sections`, in file order."""
     _reject_sections(document.get("datasets"), sections, at / "datasets")
     classes: dict[str, Policy] = {}
     class_by_deployment: dict[str, str] = {}
@@ -79,7 +79,9 @@ def _reject_sections(datasets: object, sections: Collection[str], at: PolicyKey)
 
 
 def _has_ages(body: object) -> bool:
-    """Return whether a value is meant as the ages of a class, even if it has mistakes."""
+    """Return whether a YAML value looks like a data class's age settings, such as `hot_to_warm: 7d`, even if
+    misspelt.
+    """
     if isinstance(body, dict):
         return any(difflib.get_close_matches(str(key), STAGES, cutoff=0.8) for key in body)
     return isinstance(body, str) and "/" in body
@@ -124,7 +126,9 @@ def _read_policy(name: str, body: object, at: PolicyKey) -> Policy:
 
 
 def read_ages(body: object, at: PolicyKey) -> dict[str, Span | None]:
-    """Read the ages of a class, or a dataset's overrides. A disabled stage is None."""
+    """Parse the age settings, such as `hot_to_warm: 7d`, of a data class or a dataset. A disabled setting becomes
+    None.
+    """
     ages: dict[str, Span | None] = {}
     for stage, value in at.read_mapping(body, STAGES).items():
         is_disabled = value is None or (isinstance(value, str) and value.strip().lower() in NEVER)
@@ -145,7 +149,10 @@ def require_retention(policy: Policy, ages: object, at: PolicyKey) -> None:
 
 
 def check_stages(policy: Policy, at: PolicyKey, *, expires: bool = True) -> None:
-    """Raise PolicyError if the ages are out of order, or if a retention is set although `expires` is False."""
+    """Raise PolicyError unless the ages satisfy hot_to_warm <= compression <= warm_to_cold <= retention.
+
+    If `expires` is False, setting a retention is an error too.
+    """
     if policy.retention and not expires:
         hint = (
             "Write overrides: {retention: –} to turn the retention off. `tiering delete` removes originals that you "

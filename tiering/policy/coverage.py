@@ -1,4 +1,4 @@
-"""The lint checks that compare `backup_strategy` with the recovery tiers and with `wait_for_backup`."""
+"""Lint checks that the policy file schedules the backups that its recovery objectives and `wait_for_backup` rely on."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tiering.policy import backups, recovery
 from tiering.policy.kinds import rules_of
 
 Mismatch = tuple[str, str, str, str]
-"""The key, code, text and remedy of a warning."""
+"""A lint warning, as a tuple of the key in the policy file, the warning's code, its text and its remedy."""
 
 _COVERED_BY = {
     StoreName.POSTGRESQL: Component.POSTGRESQL_PRIMARY,
@@ -25,7 +25,11 @@ _WITHOUT_RPO = (StoreName.REDIS, StoreName.CONFIGURATION)
 
 
 def find_mismatches(text: str, file: str, policies: Policies) -> Iterator[Mismatch]:
-    """Yield a warning for each backup that a drill or a move needs but lacks, or that no drill restores."""
+    """Yield lint warnings where the backup schedule does not fit the rest of the policy file.
+
+    A warning is given if a move or a recovery objective needs a backup that is missing or too rare, or if no disaster
+    recovery test restores a backup.
+    """
     strategy = backups.parse_strategy(text, file)
     yield from _find_endless_waits(policies, strategy)
     if objectives := recovery.find_objectives(text, file):

@@ -1,14 +1,15 @@
 """Derive the Prefect deployments and their schedules from the policy file and the configured servers.
 
 The daily order, in UTC, is: hot to warm (01:00), compress (12:00), warm to cold (17:00), archive (19:00), expire
-(20:00), sweep (21:30), scrub (23:00). Names and slugs never change, even where a slug names a frequency: Prefect
-recognises a paused schedule by its slug.
+(20:00), clean up (21:30), check the files on S3 (23:00). Names and slugs never change, even where a slug names a
+frequency, because Prefect recognises a paused schedule by its slug.
 
 Prefect revokes a paused run's concurrency lease, and the run kills itself when it cannot renew it. Recoveries and
-failovers therefore take a lease in a bucket after their approval, and check their plan again. With a read-only kit, a
-recovery warns and continues. `tiering failover` and the guard take none, so they can resume a hung run.
+failovers therefore take a lease in a bucket after their approval, and check their plan again. With a read-only recovery
+kit, a recovery warns and continues. `tiering failover` and the automatic failover guard take no lease, so they can
+resume a hung run.
 
-Scratch servers cannot be passed between tasks, so the flow holds them, and never uses Dask.
+Temporary database servers cannot be passed between tasks, so the flow holds them, and never uses Dask.
 
 Rejected alternatives:
 
@@ -61,7 +62,7 @@ _TRANSITIONS = {
         "Deletes the data of {} that is older than its retention period, unless a legal hold protects it.",
     ),
 }
-"""Flow → the age that makes a unit due, the hour of its daily run, and the description."""
+"""For each flow that moves data: the age setting that it applies, the hour of its daily run, and its description."""
 
 _BACKUPS = {
     "postgresql-full": ("daily", "a full base backup of PostgreSQL"),
@@ -91,7 +92,9 @@ _WARMING = {
         "Caches market summaries, the day's prices and sentiment data after the market closes.",
     ),
 }
-"""Mode → minute and hour at the exchange, as in access/plan/warming.py, and the description."""
+"""For each cache warming mode: its minute and hour in the exchange's time (see access/plan/warming.py), and
+description.
+"""
 
 _ADOPTION = {
     "survey": "Lists the collections of TradingAgents-CN, where they would be copied, and their invalid documents.",
@@ -103,13 +106,13 @@ _ADOPTION = {
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """A deployment that the policy calls for.
+    """The definition of one Prefect deployment, derived from the policy file.
 
     Attributes:
-        function: its flow, as `module.function` in the package `flows`.
-        needs: what it cannot run without, out of `mongodb`, `redis` and `backup_key`.
-        obstacle: why its runs would fail, if the policy shows that. It is then scheduled only by `schedules:`.
-        pauses: its runs wait for an approval. Prefect would kill them if it had a concurrency limit.
+        function: The flow, as `module.function` in the package `flows`.
+        needs: What the deployment cannot run without, out of `mongodb`, `redis` and `backup_key`.
+        obstacle: Why its runs would fail, if the policy shows that. Its default schedule is then not used.
+        pauses: Whether its runs wait for an approval. Prefect would kill such runs if they had a concurrency limit.
     """
 
     function: str
@@ -124,19 +127,21 @@ class Deployment:
 
     @property
     def entrypoint(self) -> str:
-        """The import path of its flow."""
+        """The import path of the deployment's flow function."""
         return f"flows.{self.function}"
 
     @property
     def full_name(self) -> str:
-        """Its name in Prefect and in `schedules:`, such as `hot-to-warm/market-data`."""
+        """The deployment's name in Prefect and in the `schedules:` section, such as `hot-to-warm/market-data`."""
         return f"{_to_kebab_case(self.function.rpartition('.')[2])}/{self.name}"
 
 
 def derive_deployments(
     text: str, file: str, policies: Policies, *, has_platform: bool = False
 ) -> tuple[Deployment, ...]:
-    """List the deployments of a valid policy file, with the schedules of its `schedules:` section or the defaults."""
+    """List the Prefect deployments that a valid policy file needs, with the default schedules or those from
+    `schedules:`.
+    """
     sections = read_sections(text, PolicyKey(file))
     stores = used_stores(text, file)
     strategies = backups.parse_strategy(text, file).stores
@@ -173,10 +178,11 @@ def derive_deployments(
 
 
 def check_schedules(text: str, file: str, deployments: Sequence[Deployment]) -> Iterator[tuple[str, PolicyError, bool]]:
-    """Yield (name, error, is a mistake) for each entry in `schedules:` that cannot take effect.
+    """Yield `(deployment name, error, is_mistake)` for each entry in `schedules:` with an unknown deployment or
+    parameter.
 
-    An entry from the shipped policy does not count as a mistake. It is left over when a class or a stage is removed
-    from a copy of that policy.
+    `is_mistake` is false for an entry from Tiering's default policy file. Such an entry is merely left over when a data
+    class or an age setting is removed from a copy of that file.
     """
     by_name = {deployment.full_name: deployment for deployment in deployments}
     at = PolicyKey(file, schedules.SECTION)
@@ -241,7 +247,7 @@ def _required_servers(datasets: Sequence[Dataset]) -> frozenset[str]:
 
 
 def _move_deployments(data_class: str, datasets: Sequence[Dataset]) -> Iterator[Deployment]:
-    """Yield a deployment for each transition that a dataset of the class has. Files only expire."""
+    """Yield a data class's Prefect deployments for moving, compressing and expiring data, if its datasets need them."""
     name = deployment_name(data_class)
     for flow, (age, _, description) in _TRANSITIONS.items():
         due_datasets = [
@@ -264,10 +270,9 @@ def _move_deployments(data_class: str, datasets: Sequence[Dataset]) -> Iterator[
 def _default_cron(flow: str, data_class: str, datasets: Sequence[Dataset]) -> str:
     """Return the default cron expression of a lifecycle flow for one data class.
 
-    The flow runs four times within the shortest age, but at most hourly and at least daily. Hot-to-warm also runs at
-    least once per unit length.
-
-    The minute is derived from the class's name, so classes are staggered and adding a class reschedules no other.
+    The flow runs four times within the shortest age that it applies, but at most hourly and at least daily. Hot-to-warm
+    also runs at least once per `unit`, the length of the time ranges that are moved. The minute is derived from the
+    class's name, so classes are staggered and adding a class reschedules no other.
     """
     age, hour, _ = _TRANSITIONS[flow]
     limits = [_span_hours(getattr(dataset.policy, age)) // 4 for dataset in datasets]
@@ -286,7 +291,7 @@ def _span_hours(span: Span) -> int:
 
 
 def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str]) -> Iterator[Deployment]:
-    """Yield the deployments that work on all classes."""
+    """Yield the Prefect deployments that are not tied to one data class, such as cleanup, archiving and compaction."""
     if archived_datasets := [dataset for dataset in datasets if dataset.storage]:
         text = "Moves old S3 objects to the cheaper storage class that the policy file sets for their age."
         times = _cron_schedule("0 19 * * *", "archive-all-daily")
@@ -384,7 +389,11 @@ def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
 
 
 def _cron_expressions(schedule: BackupSchedule) -> Iterator[str]:
-    """Write times of day as cron expressions: one for `every 15min`, or else one for each minute that they use."""
+    """Convert a backup schedule's times of day into cron expressions.
+
+    A regular interval, such as `every 15min`, becomes one expression. Otherwise there is one for each minute of the
+    hour that is used.
+    """
     if not schedule.times:
         return
     interval_minutes = 24 * 60 // len(schedule.times)
@@ -422,7 +431,9 @@ def _backup_maintenance_deployments() -> Iterator[Deployment]:
 
 
 def _drill_deployments(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
-    """Yield a drill for each recovery tier, on Sundays from 06:00, half an hour apart."""
+    """Yield a disaster recovery test deployment for each recovery tier, scheduled on Sundays from 06:00, half an hour
+    apart.
+    """
     for objective in tiers:
         tier = objective.tier
         (hour, minute) = divmod((330 + 30 * objective.tier) % 1440, 60)
@@ -455,9 +466,9 @@ def _region_deployments(standby: str) -> Iterator[Deployment]:
 def _scaling_deployments(
     scaled_stores: Collection[str], policies: Policies, stores: Collection[str]
 ) -> Iterator[Deployment]:
-    """Yield an autoscaling deployment for each store in `auto_scaling`.
+    """Yield an autoscaling deployment for Redis and for PostgreSQL if the `auto_scaling` section lists them.
 
-    The trading platform's policy also gets deployments for the other stores, without a schedule.
+    A policy with the TradingAgents-CN datasets also gets the deployment for an unlisted server, without a schedule.
     """
     for store, section, tag, node in (
         ("redis", Scaled.REDIS, "cache", "Redis Cluster node"),
@@ -529,7 +540,7 @@ def _trim_deployments() -> Iterator[Deployment]:
 
 
 def _adoption_deployments(has_platform: bool) -> Iterator[Deployment]:
-    """Yield a deployment for each step of `tiering adopt`.
+    """Yield a Prefect deployment for each step of `tiering adopt`, which imports an existing TradingAgents-CN database.
 
     The `follow` step is scheduled only if TIERING_PLATFORM_URL is set, because its runs would otherwise fail.
     """

@@ -1,4 +1,4 @@
-"""The types that a policy can declare for a document's field."""
+"""The types that the policy file can declare for a field of a MongoDB document."""
 
 from tiering.model import Kind
 

@@ -1,4 +1,6 @@
-"""Parse the optional `hot_windows:` section of the policy file: the collections that the gateway trims."""
+"""Parse the optional `hot_windows:` section, which says how long documents stay in MongoDB before the gateway moves
+them.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +18,15 @@ _NAME = r"(?!\d+(\.|$))[^.$\0]+"
 
 @dataclass(frozen=True, slots=True)
 class HotWindow:
-    """Which documents of a collection stay in MongoDB.
+    """The rule for which documents of a collection stay in MongoDB, and which the gateway moves out.
 
     Attributes:
-        namespace: `database.collection`.
-        series: documents with the same values in these fields are trimmed and recalled together.
-        lookups: other fields by which applications look for documents.
-        keep: how many documents of each series stay beyond the window.
-        unused: recalled documents stay until no command has reached them for this long.
-        subject: the fields that identify a person, for erasure.
+        namespace: The collection, as `database.collection`.
+        series: Documents with the same values in these fields form a series, and are moved out and back together.
+        lookups: Other fields by which applications search for documents.
+        keep: The number of documents of each series that stay even if they are older than the window.
+        unused: Documents that were brought back stay until no command has accessed them for this long.
+        subject: The fields that identify a person, for erasure.
     """
 
     namespace: str
@@ -38,7 +40,7 @@ class HotWindow:
 
 
 def parse_gateway(text: str, file: str) -> list[HotWindow]:
-    """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
+    """Parse the `hot_windows` section from the text of a policy file. Raises PolicyError if it is invalid."""
     at = PolicyKey(file, SECTION)
     return read_gateway(read_sections(text, at).get(SECTION, {}), at)
 

@@ -21,16 +21,16 @@ SKIP_TRIGGER = "WHEN (current_setting('tiering.moving', true) IS DISTINCT FROM '
 """The WHEN clause that makes an application's trigger ignore the rows that Tiering moves."""
 
 COLUMNS_MAX = 999
-"""The most columns that a tiered table can have. Higher field IDs are reserved in the lake."""
+"""The most columns that a tiered table can have. Tiering reserves the higher Iceberg field IDs for its own columns."""
 
 
 class TablePart(IntEnum):
-    """The role of a table or partition in a move.
+    """What a move does to a table or partition, which determines whether its triggers and other objects are a problem.
 
     Attributes:
-        ROWS: its rows leave by DELETE, and return by INSERT.
-        PARENT: it stays while its partitions leave. This includes its default partition.
-        PARTITION: it is detached and dropped, and returns as a new table.
+        ROWS: A table whose rows leave by DELETE, and return by INSERT.
+        PARENT: A partitioned table, or its default partition. It stays while its other partitions leave.
+        PARTITION: A partition that is detached and dropped, and returns as a new table.
     """
 
     ROWS = 0
@@ -42,10 +42,10 @@ class KindVerdict(Enum):
     """How a kind of database object, such as a trigger or a view, affects moving a table's rows.
 
     Attributes:
-        PRESERVED: it leaves with a partition, and returns with it.
-        HARMLESS: a move neither changes it nor is changed by it.
-        WARNING: its owner should know about it.
-        DOUBT: it loses nothing, but may withhold returning rows. An obstacle until the first install, then a warning.
+        PRESERVED: The object leaves with a partition, and returns with it.
+        HARMLESS: The object and the move do not affect each other.
+        WARNING: The move is allowed, but the table's owner is warned.
+        DOUBT: No data is lost, but rows may be unable to return. This blocks the first install, and is later a warning.
     """
 
     PRESERVED = auto()
@@ -74,14 +74,16 @@ class InventoryItem:
 
 @dataclass(frozen=True, slots=True)
 class ItemKind:
-    """The rule for one kind of database object: a verdict for each `TablePart`, and the messages to show.
+    """Whether one kind of database object, such as a delete trigger, blocks moves, and the messages to show about it.
 
-    The messages are templates, filled in with the fields of an `InventoryItem`.
+    There is a verdict for each `TablePart`. The messages are templates, filled in with the fields of an
+    `InventoryItem`.
 
     Attributes:
-        safe_if: the condition under which listing `token` in `acknowledge` is safe; empty if it never is.
-        is_of_role: whether it depends on the role that takes the inventory.
-        accepts_pattern: whether `acknowledge` may match `token` with wildcards, because another program chooses it.
+        safe_if: When the user may safely override the verdict by listing `token` in `acknowledge`. Empty if never.
+        is_of_role: Whether the finding depends on the PostgreSQL role that inspects the table.
+        accepts_pattern: Whether `acknowledge` may match `token` with wildcards, because another program chooses the
+            name.
     """
 
     verdicts: tuple[KindVerdict, KindVerdict, KindVerdict]
@@ -274,14 +276,18 @@ _UNKNOWN_KIND = ItemKind(
 
 
 def list_silent_kinds(part: TablePart) -> list[str]:
-    """List the kinds of object that are preserved or harmless for this `part`, and so are not reported."""
+    """List the kinds of database object that do not affect moving this kind of table, and so are not reported."""
     return [name for name, kind in KINDS.items() if kind.verdicts[part] in (PRESERVED, HARMLESS)]
 
 
 def evaluate_items(
     dataset: Dataset, items: Iterable[InventoryItem], part: TablePart, *, is_installed: bool
 ) -> list[Obstacle]:
-    """List the obstacles and warnings that the dataset has not acknowledged, the blocking ones first."""
+    """Turn a table's triggers, constraints and other objects into a list of problems for moving it, blocking ones
+    first.
+
+    Problems that the dataset's `acknowledge` setting lists are left out.
+    """
     obstacles: dict[tuple[ItemKind, str, str], Obstacle] = {}
     for item in items:
         kind = KINDS.get(item.kind, _UNKNOWN_KIND)

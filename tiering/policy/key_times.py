@@ -19,7 +19,11 @@ _TICKS = (1, 10, 100, 1000)
 
 
 def with_key_time(dataset: Dataset, fields: Mapping[str, Any], at: PolicyKey) -> Dataset:
-    """Validate an ID-based `time_format`, and return the dataset with its snowflake settings. Raises PolicyError."""
+    """Validate the settings of a dataset whose row times are encoded in its IDs, such as snowflake IDs.
+
+    Return the dataset with `time_epoch`, `time_shift` and `time_tick` applied. Raises PolicyError if a setting is
+    invalid.
+    """
     if dataset.time_format.is_key and not dataset.table:
         raise (at / "time_format").error(
             "this time format applies only to a dataset with `table`",

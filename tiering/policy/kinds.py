@@ -11,23 +11,29 @@ from tiering.policy.usage import MONGODB
 
 
 class DatasetRules:
-    """The rules of a kind of dataset.
+    """Which Prefect flows, servers and backups apply to one kind of dataset: tables, documents or files.
 
     Attributes:
-        flows: the lifecycle flows that act on it.
-        needs: the optional servers that those flows require.
+        flows: The names of the lifecycle flows that act on such datasets.
+        needs: The optional servers, such as MongoDB, that those flows require.
     """
 
     flows: tuple[str, ...] = ("hot_to_warm", "compress", "warm_to_cold", "expire")
     needs: frozenset[str] = frozenset()
 
     def awaited_backups(self, dataset: Dataset) -> list[StoreName]:
-        """Return the stores for whose backups a dataset with `wait_for_backup` waits."""
+        """Return the stores that must be backed up before the data of a dataset with `wait_for_backup` is moved or
+        expired.
+        """
         hot_store = StoreName(dataset.hot)
         return [hot_store, StoreName.LAKE] if dataset.policy.warm_to_cold else [hot_store]
 
     def implied_sources(self, dataset: Dataset) -> list[tuple[str, str]]:
-        """Return the tables or collections that are named after a dataset, each as (policy key, name)."""
+        """List the tables or collections whose names Tiering derives from the dataset's name, which no other dataset
+        may use.
+
+        Each entry is `("table", name)` or `("collection", name)`.
+        """
         return []
 
 
@@ -55,10 +61,12 @@ class _FileRules(DatasetRules):
 
 
 def rules_of(dataset: Dataset) -> DatasetRules:
-    """Return the rules of a dataset's kind."""
+    """Return which flows, servers and backups apply to a dataset, depending on whether it has rows, documents or
+    files.
+    """
     return select_by_kind(dataset, table=_TableRules(), documents=_DocumentRules(), files=_FileRules())
 
 
 def row_datasets(policies: Policies) -> list[Dataset]:
-    """List the datasets whose rows or documents move from a database to the warm tier and the lake."""
+    """List the datasets of tables and collections that move between tiers. Datasets of files are left out."""
     return [dataset for dataset in policies.datasets if dataset.is_tiered and dataset.has_rows]

@@ -1,7 +1,8 @@
-"""The checks that only `tiering policies lint` and `tiering doctor` make.
+"""Find settings in the policy file that are valid but probably mistakes, for `tiering policies lint` and `tiering
+doctor`.
 
-They find what is valid but cannot be meant. The parser accepts such a policy, so that a file that loaded with an
-earlier release still runs. To add a check, write a function like `_lint_movement` and list it in `CHECKS`.
+The parser accepts such settings, so that a file that loaded with an earlier release still runs. To add a check, write a
+function like `_lint_movement` and list it in `CHECKS`.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ class LintSeverity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class LintFinding:
-    """One result of a check.
+    """A problem or warning that a lint check has found in the policy file.
 
     Attributes:
-        key: its position in the policy file, such as `datasets.readings`.
-        code: a stable name for scripts, such as `nothing_moves`.
+        key: The position in the policy file, such as `datasets.readings`.
+        code: A stable name for scripts, such as `nothing_moves`.
     """
 
     severity: LintSeverity
@@ -52,13 +53,13 @@ Check = Callable[[PolicyFile], Iterable[LintFinding]]
 
 
 def lint(policy: PolicyFile, extra_checks: Iterable[Check] = ()) -> list[LintFinding]:
-    """Run every check, and return the problems before the warnings."""
+    """Run all lint checks on a policy file, and return the findings, problems before warnings."""
     findings = [finding for check in (*CHECKS, *extra_checks) for finding in check(policy)]
     return sorted(findings, key=lambda finding: finding.severity is not LintSeverity.PROBLEM)
 
 
 def _lint_movement(policy: PolicyFile) -> Iterator[LintFinding]:
-    """Report the datasets that can never leave the hot tier, and a policy under which nothing can."""
+    """Warn of each dataset that never leaves the hot tier, and report a problem if the policy moves no data at all."""
     datasets = policy.policies.datasets
     tiered_datasets = [dataset for dataset in datasets if dataset.is_tiered]
     stuck_datasets = [dataset for dataset in row_datasets(policy.policies) if not dataset.policy.hot_age]

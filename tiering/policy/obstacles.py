@@ -1,4 +1,6 @@
-"""What stands in the way of tiering a table or a collection. `init`, `doctor` and `install` report the same ones."""
+"""Represent the problems that make it unsafe to tier a table or collection, as `init`, `doctor` and `install` report
+them.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,9 @@ from tiering import errors
 
 CHANGE_STREAMS = "change_streams"
 SHARDING = "sharding"
-"""With CHANGE_STREAMS, an obstacle that a collection can `acknowledge`. For tables, see inventory.py."""
+"""The name under which a collection's `acknowledge` setting accepts the risks of sharding. For tables, see
+inventory.py.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,9 +21,9 @@ class Obstacle:
     """A reason why tiering a table or collection may be unsafe, with its remedy.
 
     Attributes:
-        name: if it has one, listing that under `acknowledge` in the policy removes it.
-        partition: the partition that it keeps from moving; empty if it concerns the whole dataset.
-        is_of_role: whether it may not apply to another role.
+        name: The name to list under `acknowledge` in the policy file to accept the risk. Empty if that is not possible.
+        partition: The partition that cannot be moved. Empty if the problem concerns the whole dataset.
+        is_of_role: Whether the problem depends on the database role, so that another role may not have it.
     """
 
     cause: str
@@ -31,13 +35,15 @@ class Obstacle:
 
 
 def unacknowledged(obstacles: Iterable[Obstacle], names: Collection[str]) -> list[Obstacle]:
-    """List the obstacles whose name is not among the acknowledged `names`, blocking obstacles first."""
+    """List the problems that the user has not accepted by listing their name in `names`, blocking problems first."""
     remaining = (obstacle for obstacle in obstacles if obstacle.name not in names)
     return sorted(remaining, key=lambda obstacle: not obstacle.is_blocking)
 
 
 def reject_blocking(operation: str, subject: str, obstacles: Iterable[Obstacle]) -> None:
-    """Raise SchemaMismatch, naming every blocking obstacle, if there is one."""
+    """Raise SchemaMismatch if any of these problems blocks the operation. The error lists all blocking causes and
+    remedies.
+    """
     if blocking := [obstacle for obstacle in obstacles if obstacle.is_blocking]:
         causes = "; ".join(obstacle.cause for obstacle in blocking)
         remedies = " ".join(dict.fromkeys(obstacle.remedy for obstacle in blocking))

@@ -18,7 +18,9 @@ _RAREST_PAUSE = timedelta(days=4 * 366)  # February 29
 
 
 def daily_times(cron: ZonedCron) -> set[time]:
-    """Return the times of a cron expression that is the same every day in UTC; none for any other."""
+    """Return the times of day at which a daily UTC cron expression fires. Return an empty set for any other
+    expression.
+    """
     if cron.timezone != "UTC" or cron.expression.split()[2:] != ["*"] * 3:
         return set()
     return {start.time() for start in _cron_starts(cron, _SAMPLE_BEGINS)}
@@ -35,7 +37,7 @@ def sample_starts(schedule: BackupSchedule, *, is_daily: bool) -> set[datetime]:
 
 @lru_cache(maxsize=64)
 def find_pauses(*schedules: BackupSchedule) -> frozenset[timedelta]:
-    """Return the lengths of the pauses between the backups of these schedules."""
+    """Return the distinct intervals between consecutive backups when these schedules are combined."""
     is_daily = not any(schedule.crons for schedule in schedules)
     starts = sorted({start for schedule in schedules for start in sample_starts(schedule, is_daily=is_daily)})
     if len(starts) == 1:
@@ -53,7 +55,7 @@ def count_starts(cron: ZonedCron, period: timedelta) -> float:
 
 
 def find_next_and_previous(schedule: BackupSchedule, now: datetime) -> tuple[datetime, datetime]:
-    """Return the first start after `now`, and the last one up to it."""
+    """Return the schedule's first start time after `now`, and its last start time at or before `now`."""
     for power in count(1):
         days = (now.date() + timedelta(days=number) for number in range(-(2**power), 2**power + 1))
         starts = [start for day in days for start in _starts_on(schedule, day)]

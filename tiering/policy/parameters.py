@@ -20,7 +20,10 @@ def accepted_values(policies: Policies) -> dict[str, list[str]]:
 
 
 def offered_values(flow: str, parameters: Mapping[str, object], policies: Policies) -> dict[str, list[str]]:
-    """Return the values that can work together with a deployment's other parameters."""
+    """Return the choices that Prefect's run form offers for `dataset` and similar parameters of one deployment.
+
+    Only values that fit the flow and the deployment's other parameters are offered.
+    """
     datasets = [dataset for dataset in policies.datasets if dataset.is_tiered and _applies_to(flow, dataset)]
     if data_class := parameters.get("data_class"):
         datasets = [dataset for dataset in datasets if dataset.policy.name == data_class]
@@ -60,10 +63,10 @@ def is_empty(value: object) -> bool:
 def complete_parameters(
     parameters: Mapping[str, object], sources: Sequence[Mapping[str, object]], names: Collection[str]
 ) -> dict[str, object]:
-    """Fill each empty or missing parameter from the first source that has a value for it.
+    """Fill each empty or missing flow parameter in `names` from the first of `sources` that has a value for it.
 
-    A null for which no source has a value is left out, so that the flow's default applies. A run that names a dataset
-    inherits no data class: it is already narrower than one, and the dataset may belong to another.
+    A null for which no source has a value is left out, so that the flow's default applies. If the parameters name a
+    dataset, `data_class` is not filled in, because the dataset may belong to another class.
     """
     result = {name: value for name, value in parameters.items() if value is not None or name not in names}
     for name in names:

@@ -1,6 +1,7 @@
 """Parse the text of the policy file into `Policies`, or raise a PolicyError that names the file, key and rule.
 
-What is valid but cannot be meant is left to lint.py. Neither checks whether the datasets' tables exist.
+Settings that are valid but probably mistakes are reported by lint.py. Neither module checks whether the datasets'
+tables exist.
 """
 
 from __future__ import annotations
@@ -277,7 +278,9 @@ def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> D
 
 
 def _check_form(dataset: Dataset, at: PolicyKey) -> None:
-    """Check the rules that span several keys and depend on the dataset's form: table, documents or files."""
+    """Raise PolicyError if a dataset's settings contradict each other, or do not apply to its kind: table, documents or
+    files.
+    """
     if dataset.time_column not in dataset.key:
         hint = (
             "Add the time column to `key`. A partitioned table can enforce a unique key only if the key includes the "
@@ -349,7 +352,9 @@ def _check_form(dataset: Dataset, at: PolicyKey) -> None:
 
 
 def _read_fields(value: object, at: PolicyKey) -> tuple[Field, ...]:
-    """Read `name: type` or `name: {path: a.b, type: text}`."""
+    """Parse a MongoDB dataset's `fields` setting, in which each entry is `name: type` or `name: {path: a.b, type:
+    text}`.
+    """
     if not isinstance(value, dict):
         raise at.error("the value must be a mapping of column names to types")
     fields = []
@@ -379,7 +384,10 @@ def _read_index(value: object, dataset: Dataset, at: PolicyKey) -> tuple[str, ..
 
 
 def _read_storage(value: object, policy: Policy, at: PolicyKey) -> tuple[tuple[StorageClass, Span], ...]:
-    """Read the ages of the colder storage classes, which must be in order and within the retention."""
+    """Parse a dataset's `storage` setting: the age at which its S3 objects move to each cheaper storage class.
+
+    The ages must increase from class to class, and must not exceed the retention period.
+    """
     order = list(StorageClass)
     classes = [
         (StorageClass(name), (at / name).read_span(age)) for name, age in at.read_mapping(value, order[1:]).items()
@@ -524,7 +532,9 @@ def _check_node(node: yaml.Node, at: PolicyKey, depth: int) -> None:
 
 
 def _hash_policies(policies: Policies) -> str:
-    """Hash the meaning of the policies. Comments, order and spelling (6m or 6mo) do not affect it."""
+    """Compute the policy's version: a hash of the parsed settings, unaffected by comments, order and spelling (6m or
+    6mo).
+    """
     content = {
         "classes": sorted((asdict(item) for item in policies.classes), key=lambda item: item["name"]),
         "datasets": sorted(map(_versioned_fields, policies.datasets), key=lambda item: item["name"]),

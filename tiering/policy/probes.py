@@ -1,4 +1,4 @@
-"""Parse `disaster_recovery.components`: the probes by which a drill decides that a component works."""
+"""Parse `disaster_recovery.components`: the test queries ("probes") that show whether a recovered component works."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ BUILT_IN_PROBES = (
     Probe(READS_LAKE, Component.ARCHIVAL_DATA, frozenset({PG, LAKE})),
     Probe(READS_FILES, Component.ARCHIVAL_DATA, frozenset({FILES})),
 )
-"""The probes of the components that need no definition. `recovery/probes.py` runs them."""
+"""The checks for the built-in components, which the policy file need not define. `recovery/probes.py` runs them."""
 
 KEYS = ("name", "store", "query", "database", "min_rows", "timeout")
 QUERY_STORES = (PG, MONGO, REDIS, LAKE)
@@ -48,7 +48,9 @@ _MONGO_EXAMPLE = """Write a command as JSON in quotes: '{"find": "orders", "sort
 
 
 def read_components(body: object, at: PolicyKey) -> dict[str, tuple[Probe, ...]]:
-    """Validate the definitions of components, each one probe or a list of probes."""
+    """Parse `disaster_recovery.components`, and return the test queries that are run for each component after a
+    recovery.
+    """
     if not isinstance(body, dict):
         raise at.error(
             "the value must be a mapping of component names",

@@ -1,4 +1,4 @@
-"""What the sections of the policy file share: YAML loading, and value checks whose errors name the file and the key."""
+"""Helpers for parsing the policy file: YAML loading, and value checks whose errors name the file and the key."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class PolicyKey:
         return PolicyError("check policies", f"{self.file}: {self.path or 'document'}", cause, hint)
 
     def read_mapping(self, value: object, choices: Collection[str], hint: str = "") -> dict[str, object]:
-        """Require a mapping that has only known keys."""
+        """Return `value` if it is a mapping whose keys are all in `choices`. Otherwise raise PolicyError."""
         if not isinstance(value, dict):
             raise self.error(f"the value must be a mapping with the keys {', '.join(choices)}", hint)
         for name in value:
@@ -49,19 +49,21 @@ class PolicyKey:
         return value
 
     def read_choice(self, value: object, choices: Collection[str], noun: str) -> str:
-        """Require one of the known strings."""
+        """Return `value` if it is one of `choices`. Otherwise raise a PolicyError that suggests the closest choice."""
         if not isinstance(value, str) or value not in choices:
             raise self.error(f"the key has the unknown {noun} {value!r}", suggest_name(value, choices))
         return value
 
     def read_number(self, value: object, is_valid: Callable[[float], bool], noun: str, hint: str) -> float:
-        """Require a number, not a boolean, that `is_valid` accepts."""
+        """Return `value` as a float if it is a number that `is_valid` accepts. Otherwise, also for a boolean, raise
+        PolicyError.
+        """
         if isinstance(value, bool) or not isinstance(value, int | float) or not is_valid(value):
             raise self.error(f"{value!r} is not a valid {noun}", hint)
         return float(value)
 
     def read_span(self, value: object) -> Span:
-        """Require a calendar span such as `7d` or `6mo`."""
+        """Parse a calendar length such as `7d` or `6mo`, or raise PolicyError."""
         if not isinstance(value, str):
             raise self.error(f"{value!r} is not a length of time", "Write a number and a unit, for example 7d.")
         try:
@@ -70,7 +72,7 @@ class PolicyKey:
             raise self.error(f"{exc.subject}: {exc.cause}", exc.hint) from None
 
     def read_duration(self, value: object, units: Collection[str] = tuple(_SECONDS)) -> timedelta:
-        """Require a positive duration such as `30s` or `15min`."""
+        """Parse a positive duration such as `30s` or `15min`, or raise PolicyError."""
         match = _DURATION.fullmatch(value) if isinstance(value, str) else None
         if match is None or int(match[1]) == 0 or match[2] not in units:
             hint = f"Write a number and a unit ({', '.join(units)}), for example 15min."
@@ -79,7 +81,7 @@ class PolicyKey:
 
 
 def suggest_name(value: object, choices: Collection[str]) -> str:
-    """Write the hint for an unknown name: the closest known one, or all of them."""
+    """Return the hint for a misspelt name: "Did you mean …?" with the closest choice, or else a list of all choices."""
     matches = difflib.get_close_matches(str(value), [str(name) for name in choices], n=1, cutoff=0.5)
     return f"Did you mean {matches[0]!r}?" if matches else f"Use one of: {', '.join(choices)}."
 

@@ -24,11 +24,11 @@ RECOVERIES = {
     Incident.PARTIAL_OUTAGE: Recovery.PARTIAL,
     Incident.PERFORMANCE_DEGRADATION: Recovery.PARTIAL,
 }
-"""The defaults of `incidents`."""
+"""The default kind of recovery for each kind of incident. The `incidents` key can override it."""
 
 
 def parse_objectives(text: str, file: str) -> Objectives:
-    """Like `find_objectives`, but raise PolicyError if the section is missing."""
+    """Parse the `disaster_recovery` section of a policy file. Raises PolicyError if it is missing or invalid."""
     if objectives := find_objectives(text, file):
         return objectives
     hint = "Add the section, with the RTO and RPO of each recovery group. See docs/reference/policies.md."
@@ -64,7 +64,9 @@ def find_objectives(text: str, file: str) -> Objectives | None:
 
 @lru_cache(maxsize=1)
 def read_idle_upload_seconds(text: str) -> float:
-    """Return how long the log archivers may delay uploading heartbeats, given the policy's strictest RPO."""
+    """Return how many seconds the WAL and oplog archivers may delay an upload while idle, given the policy's strictest
+    RPO.
+    """
     objectives = find_objectives(text, "the policy file")
     if objectives is None:
         return IDLE_UPLOAD_SECONDS_MAX
@@ -72,7 +74,10 @@ def read_idle_upload_seconds(text: str) -> float:
 
 
 def _adapt_probe(probe: Probe, unused_stores: set[StoreName], documents: Sequence[str]) -> Probe | None:
-    """Adapt the stores of a probe to the rest of the policy; return None if it has nothing to test."""
+    """Adjust which stores must be restored for a recovery check, according to the stores that the policy uses.
+
+    Return None if no store remains, so that the check has nothing to test.
+    """
     stores = probe.stores - unused_stores
     if probe.component == Component.BATCH_JOBS and not documents:
         stores -= {MONGO}

@@ -10,13 +10,17 @@ from tiering.policy.reader import PolicyKey, read_sections
 SECTION = "regions"
 KEYS = ("primary", "backups", "witness", "lag", "failover", "decide")
 NAME = re.compile(r"[a-z][a-z0-9-]{0,39}")
-"""Region names become part of file names and object keys."""
+"""The pattern for region names. It is strict because the names become part of file names and object keys."""
 
 _UNITS = ("s", "min", "h")
 
 
 def parse_regions(text: str, file: str) -> RegionPolicy | None:
-    """Read the section from the text of a policy file; None if it is absent. Raises PolicyError if it is invalid."""
+    """Parse the `regions` section from the text of a policy file, or return None if it is absent.
+
+    Raises:
+        PolicyError: The section is invalid.
+    """
     at = PolicyKey(file, SECTION)
     sections = read_sections(text, at)
     return read_regions(sections[SECTION], at) if SECTION in sections else None

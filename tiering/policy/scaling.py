@@ -17,7 +17,7 @@ NODES_MIN = {Scaled.REDIS: 3, Scaled.POSTGRESQL: 1}
 
 
 def parse_scaling(text: str, file: str) -> dict[Scaled, ScalingPolicy]:
-    """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
+    """Parse the `auto_scaling` section from the text of a policy file. Raises PolicyError if it is invalid."""
     at = PolicyKey(file, SECTION)
     return read_scaling(read_sections(text, at).get(SECTION, {}), at)
 

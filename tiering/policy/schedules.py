@@ -1,6 +1,7 @@
-"""Parse the optional `schedules:` section of the policy file, which sets or switches off the schedules of deployments.
+"""Parse the optional `schedules:` section of the policy file, which sets or disables the schedules of Prefect
+deployments.
 
-Which deployments exist, and their default times, is decided in deployments.py. So is whether a name is known.
+deployments.py defines the deployments and their default schedules, and checks the names used in this section.
 """
 
 from __future__ import annotations
@@ -37,16 +38,18 @@ _FIELDS = (
     ("month", range(1, 13), _MONTHS),
     ("day of the week", range(8), ("sun", "mon", "tue", "wed", "thu", "fri", "sat")),
 )
-"""The fields of a cron expression: what each is, its values, and the names of its first values."""
+"""For each field of a cron expression: its name, its valid numbers, and the words that stand for them, such as
+`jan`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """One schedule of a deployment.
+    """One cron schedule of a Prefect deployment.
 
     Attributes:
-        parameters: those that replace the deployment's in the runs of this schedule.
-        slug: identifies the schedule on the Prefect server, where it may be paused. Empty until it has a deployment.
+        parameters: Flow parameters that override the deployment's in the runs of this schedule.
+        slug: The schedule's id on the Prefect server, where it may be paused. Empty until it belongs to a deployment.
     """
 
     cron: str
@@ -56,13 +59,13 @@ class Schedule:
 
 
 def parse_schedules(text: str, file: str) -> dict[str, tuple[Schedule, ...]]:
-    """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
+    """Parse the `schedules` section from the text of a policy file. Raises PolicyError if it is invalid."""
     at = PolicyKey(file, SECTION)
     return read_schedules(read_sections(text, at).get(SECTION), at)
 
 
 def read_schedules(body: object, at: PolicyKey) -> dict[str, tuple[Schedule, ...]]:
-    """Validate the section's value; return the schedules by deployment name, with none for one that is off."""
+    """Parse the value of the `schedules` section into schedules by deployment name. `off` becomes an empty tuple."""
     if body is None:
         return {}
     if not isinstance(body, dict):
@@ -80,12 +83,14 @@ def _step_field(step: int, period: int) -> str:
 
 
 def cron_every_hours(hours: int, minute: int = 0) -> str:
-    """Write the cron expression for every so many hours from midnight. `hours` must divide the day."""
+    """Return the cron expression that fires every `hours` hours, counted from midnight. `hours` must divide 24."""
     return f"{minute} {_step_field(hours, 24)} * * *"
 
 
 def cron_every_minutes(minutes: int) -> str:
-    """Write the cron expression for an interval from `_read_interval_minutes`."""
+    """Return the cron expression that fires every `minutes` minutes. The interval must divide an hour or be whole
+    hours.
+    """
     return f"{_step_field(minutes, 60)} * * * *" if minutes < 60 else cron_every_hours(minutes // 60)
 
 
@@ -103,7 +108,7 @@ def _read_schedule_list(value: object, at: PolicyKey) -> tuple[Schedule, ...]:
 
 
 def read_schedule(value: object, at: PolicyKey) -> Schedule:
-    """Read one schedule, in any of the forms that every section of the policy file accepts."""
+    """Parse one schedule, such as `every 4h`, `daily 02:30 UTC`, a cron expression, or a mapping with a `cron` key."""
     if isinstance(value, dict):
         fields = at.read_mapping(value, KEYS)
         if not isinstance(cron := fields.get("cron"), str):
@@ -145,7 +150,7 @@ def expand_cron(cron: str) -> tuple[frozenset[int], ...]:
 
 
 def _read_interval_minutes(text: str, at: PolicyKey) -> int | None:
-    """Read `every 4h` or `every 15min`; return None for text of another form."""
+    """Parse text such as `every 4h` or `every 15min` into a number of minutes. Return None for text of another form."""
     if (match := _EVERY.fullmatch(text)) is None:
         return None
     count = int(match[1])
@@ -161,7 +166,7 @@ def _read_interval_minutes(text: str, at: PolicyKey) -> int | None:
 
 
 def _read_cron(words: list[str], at: PolicyKey) -> str:
-    """Require five standard fields that match at least one date.
+    """Validate a cron expression: it must have five standard fields and match at least one date. Return its text.
 
     Libraries accept expressions on which they disagree: `0 5-5 * * *` is daily for cronsim, and hourly for Prefect.
     """
@@ -181,7 +186,9 @@ def _read_cron(words: list[str], at: PolicyKey) -> str:
 
 
 def _expand_cron_part(part: str, values: range, names: tuple[str, ...]) -> range:
-    """Return the values that one element of a field matches; none if it is invalid."""
+    """Return the values that one comma-separated part of a cron field, such as `1-5`, matches. Empty if it is
+    invalid.
+    """
     if (match := _PART.fullmatch(part)) is None:
         return range(0)
     numbers = dict(zip(names, values, strict=False))

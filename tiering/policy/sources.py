@@ -15,7 +15,7 @@ _NAME_BYTES_MAX = 63
 
 
 def read_table(value: object, at: PolicyKey) -> str:
-    """Read `schema.name`. Letter case counts, with or without double quotes."""
+    """Parse a table name of the form `schema.name`. The name is case-sensitive, with or without double quotes."""
     match = _TABLE.fullmatch(value) if isinstance(value, str) and value.isprintable() else None
     if not match or any(len(part.encode()) > _NAME_BYTES_MAX for part in match.groups()):
         raise at.error(f"{value!r} is not a table's name with its schema", "Write, for example, public.orders.")
@@ -25,7 +25,7 @@ def read_table(value: object, at: PolicyKey) -> str:
 
 
 def read_collection(value: object, at: PolicyKey) -> str:
-    """Read the name of a collection in the hot MongoDB database."""
+    """Return `value` if it is a valid name for a MongoDB collection. Otherwise raise PolicyError."""
     if (
         not isinstance(value, str)
         or not value.isprintable()
@@ -36,7 +36,9 @@ def read_collection(value: object, at: PolicyKey) -> str:
 
 
 def check_sources(datasets: Sequence[Dataset], at: PolicyKey) -> None:
-    """Raise PolicyError if a `table` or `collection` key does not fit its store, or is used by two datasets."""
+    """Raise PolicyError if two datasets use the same table or collection, or if the key does not match the database
+    type.
+    """
     owners = {source: dataset.name for dataset in datasets for source in rules_of(dataset).implied_sources(dataset)}
     for dataset in datasets:
         for key, name, store in (("table", dataset.table, "postgresql"), ("collection", dataset.collection, "mongodb")):

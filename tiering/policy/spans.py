@@ -1,4 +1,4 @@
-"""Calendar spans: parsing, date arithmetic, and the division of time into units.
+"""Parse lengths of time such as `7d` or `6mo` ("spans"), do date arithmetic with them, and divide time into ranges.
 
 All times are UTC. A month is a calendar month, not 30 days: 31 March minus one month is the last day of February.
 Spans shorter than an hour are rejected, so `6m` can only mean six months.
@@ -23,7 +23,9 @@ EARLIEST = datetime.min.replace(tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
 
 YEARS_MAX = 1000
-"""Longer than any retention, and short enough for the arithmetic below to stay within `datetime`'s range."""
+"""The longest accepted length of time, in years. It exceeds any retention, and keeps dates within `datetime`'s
+range.
+"""
 
 _PART = re.compile(r"\s*(\d+)\s*([a-z]+)\s*")
 _HOURS = dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), Span(hours=1))
@@ -107,10 +109,10 @@ def add_span(instant: datetime, span: Span) -> datetime:
 
 @functools.lru_cache(maxsize=8192)  # called for every unit of every plan
 def due_time(end: datetime, span: Span) -> datetime:
-    """Return the first instant for which `subtract_span(instant, span)` is `end` or later.
+    """Return the earliest time at which data that ends at `end` is at least `span` old, according to `subtract_span`.
 
     This differs from `add_span`: 31 January plus a month is 28 February, but 28 February minus a month is 28 January.
-    31 January is a month old only on 1 March.
+    So 31 January is a month old only on 1 March.
     """
     instant = add_span(end, span)
     if not span.months:
@@ -130,10 +132,12 @@ def is_never_longer(span: Span, other: Span) -> bool:
 
 
 def unit_bounds(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
-    """Return the `[begin, end)` of the unit that contains an instant. Days are counted from 1970-01-01 UTC.
+    """Return the `[begin, end)` of the time range of length `unit` that contains `instant`, such as its day or month.
+
+    Ranges of several days are counted from 1970-01-01 UTC.
 
     Raises:
-        ValueError: the instant is naive, or the span is not a valid unit length (see `unit_problem`).
+        ValueError: `instant` has no time zone, or `unit` is not a valid length (see `unit_problem`).
     """
     utc_time = in_utc(instant)
     problem = unit_problem(unit)
@@ -171,7 +175,7 @@ def overlaps_any(begin: datetime, end: datetime, merged_ranges: Sequence[tuple[d
 
 
 def unit_problem(unit: Span) -> str:
-    """Return why a span cannot be a dataset's unit length, or an empty string if it can."""
+    """Return why this length is not valid as a dataset's `unit`, the size of its time ranges, or "" if it is valid."""
     set_fields = [name for name in ("months", "days", "hours") if getattr(unit, name)]
     if len(set_fields) != 1:
         return "`unit` must be a positive number of either hours, days, months or years, not a mixture"

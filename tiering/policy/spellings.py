@@ -1,4 +1,5 @@
-"""Provide error hints for keys that are written in the storage specification's notation.
+"""Error hints for policy keys that were copied from the TradingAgents-CN storage specification, which names them
+differently.
 
 The hints show what to write instead, so that the policy file has only one notation.
 """
@@ -33,7 +34,8 @@ _BACKUP_ENTRIES = {
 
 
 def reject_backup_spelling(store: str, body: object, at: PolicyKey) -> None:
-    """Raise PolicyError if a store's backup entry uses a key of the storage specification, such as `full_backup`.
+    """Raise PolicyError if a `backup_strategy` entry uses a key from TradingAgents-CN's specification, such as
+    `full_backup`.
 
     The hint shows the whole entry in Tiering's notation.
     """

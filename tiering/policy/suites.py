@@ -1,6 +1,7 @@
-"""Expectation suites: parse the JSON that Great Expectations writes, and add the expectations of every dataset.
+"""Parse data quality rules in the JSON format of Great Expectations ("suites"), and define the rules that all datasets
+share.
 
-The parser checks the structure of a suite. Only Great Expectations knows which types and arguments exist, and
+The parser checks only the structure of a suite. Only Great Expectations knows which types and arguments exist, and
 lifecycle/checkpoints/trial.py asks it.
 """
 
@@ -20,13 +21,15 @@ from tiering.policy import trading_names
 from tiering.policy.reader import PolicyKey
 
 SHIPPED_SUITES = ("default", *trading_names.TRADING_SUITES)
-"""The suites in deployments/suites/, which a policy names without a path."""
+"""The names of the data quality suites that come with Tiering, in deployments/suites/. They need no path in a
+policy.
+"""
 
 ROW_COUNT = "row_count"
 KEY_NOT_NULL = "key_not_null"
 INSIDE_UNIT = "inside_unit"
 KEY_UNIQUE = "key_unique"
-"""The rules that every dataset has."""
+"""The name of the built-in data quality rule that no two rows share a key."""
 
 SEVERITIES = ("critical", "warning", "info")
 EXPECTATIONS_MAX = 2000
@@ -46,12 +49,12 @@ _FORMAT_HINT = "Save a suite with `json.dump(suite.to_json_dict(), file)`, or se
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Expectation:
-    """One expectation of a suite.
+    """One data quality rule (an "expectation") from a Great Expectations suite.
 
     Attributes:
-        type, kwargs, severity: as in Great Expectations.
-        rule: its name in messages. Expectations with the same `meta.rule` and severity are reported together.
-        annotations: `meta`, `notes` and `description`, as far as the file has them.
+        type, kwargs, severity: The same as in Great Expectations.
+        rule: The name used in messages. Expectations with the same `meta.rule` and severity are reported together.
+        annotations: The expectation's `meta`, `notes` and `description`, if the file has them.
     """
 
     type: str
@@ -62,7 +65,7 @@ class Expectation:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The columns whose values or existence it tests."""
+        """The names of the columns whose values or existence this expectation tests."""
         single_columns = [self.kwargs.get(name) for name in ("column", "column_A", "column_B")]
         column_list = self.kwargs.get("column_list") if self.type.startswith(_COLUMN_LISTS) else None
         return tuple(
@@ -71,12 +74,12 @@ class Expectation:
 
     @property
     def custom_description(self) -> str:
-        """The description that the suite gives it, if any."""
+        """The description that the suite's author gave this expectation, or an empty string."""
         return str(self.annotations.get("meta", {}).get("description") or self.annotations.get("description") or "")
 
     @property
     def description(self) -> str:
-        """What it expects: the suite's own words, or else its arguments."""
+        """A short description of the expectation for reports: the author's own, or else a list of its arguments."""
         arguments = {name: value for name, value in self.kwargs.items() if not name.startswith("column")}
         argument_text = ", ".join(
             f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in arguments.items()
@@ -85,24 +88,26 @@ class Expectation:
 
     @property
     def is_critical(self) -> bool:
-        """Whether a unit that fails it is quarantined."""
+        """Whether failing this expectation stops the move and quarantines the time range."""
         return self.severity == "critical"
 
     @property
     def describes_whole_unit(self) -> bool:
-        """Whether it tests a row count or a column's statistic, which a part of a unit need not satisfy."""
+        """Whether the expectation tests a row count or a column statistic, and so applies only to a complete time
+        range.
+        """
         per_row = ("expect_column_value", "expect_column_pair", "expect_column_to_exist", "expect_column_type")
         return self.type.startswith(("expect_table_row_count", "expect_column_")) and not self.type.startswith(per_row)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the JSON of an `ExpectationConfiguration`."""
+        """Return the expectation as a JSON dict in the format of Great Expectations' `ExpectationConfiguration`."""
         config = {"type": self.type, "kwargs": dict(self.kwargs), "meta": {}, "severity": self.severity}
         return config | dict(self.annotations)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Suite:
-    """The content of a suite file."""
+    """A named list of data quality rules, parsed from a Great Expectations suite file."""
 
     name: str
     expectations: tuple[Expectation, ...]
@@ -110,7 +115,10 @@ class Suite:
 
 
 def read_suite_key(value: object, at: PolicyKey) -> tuple[str, str]:
-    """Read a dataset's `suite` key. Return it and, unless the suite is shipped, the path of its file."""
+    """Parse a dataset's `suite` key, which names its data quality rules.
+
+    Return the value and the path of the suite's file. The path is empty for a suite that comes with Tiering.
+    """
     if isinstance(value, str) and ("/" in value or value.lower().endswith(".json")) and "\x00" not in value:
         return value, posixpath.join(posixpath.dirname(at.file), value)
     try:
@@ -207,7 +215,7 @@ def _read_expectation(value: object, parameters: Mapping[str, Any], at: PolicyKe
 
 
 def _substitute_parameter(value: object, parameters: Mapping[str, Any], at: PolicyKey) -> object:
-    """Replace a suite parameter by its value."""
+    """Resolve a `{"$PARAMETER": name}` argument from the suite's `parameters`. Return any other value unchanged."""
     if not isinstance(value, dict) or "$PARAMETER" not in value:
         return value
     if not isinstance(name := value["$PARAMETER"], str) or name not in parameters:
@@ -233,7 +241,11 @@ def _with_distinct_rules(expectations: Sequence[Expectation]) -> Iterator[Expect
 
 
 def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | None) -> list[Expectation]:
-    """Return the expectations that every unit must meet, whatever its dataset's suite is."""
+    """Return the built-in data quality rules for a time range: it has enough rows, all within the range, with unique
+    keys.
+
+    These rules apply in addition to the dataset's own suite. An append-only dataset has no rules about keys.
+    """
 
     def expect(name: str, rule: str, description: str, **kwargs: object) -> Expectation:
         return Expectation(
@@ -270,20 +282,23 @@ def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | No
 
 
 COMPARED_ROWS_MIN = 100
-"""The fewest rows that the previous unit must have for row counts to be compared.
+"""The fewest rows that the previous time range must have for its row count to be compared with the next one's.
 
 Smaller counts, as in a new dataset or a monthly series, are not worth comparing.
 """
 
 FAIL_BELOW = 0.10
 WARN_BELOW = 0.50
-"""Fractions of the previous unit's row count. They allow for half-day sessions, dropped venues and foreign holidays."""
+"""Warn if a time range has less than this fraction of the previous range's rows. Below `FAIL_BELOW`, the check fails.
+
+Both fractions allow for half-day trading sessions, dropped venues and foreign holidays.
+"""
 
 
 def is_row_count_comparable(unit: Unit, row_count_before: int | None) -> bool:
-    """Return whether the previous unit's row count predicts this one's.
+    """Return whether a time range can be expected to have about as many rows as the previous one.
 
-    It does not if the previous unit is missing or tiny, on weekends, when most markets are closed, or for units shorter
+    It cannot if the previous range is missing or tiny, on weekends, when most markets are closed, or for ranges shorter
     than a day, because nights are quiet.
     """
     if row_count_before is None or row_count_before < COMPARED_ROWS_MIN:
@@ -293,7 +308,9 @@ def is_row_count_comparable(unit: Unit, row_count_before: int | None) -> bool:
 
 
 def row_count_floor(unit: Unit, row_count_before: int | None, share: float = FAIL_BELOW) -> int:
-    """Return a unit's minimum row count: a fraction of the previous unit's if they are comparable, otherwise 1."""
+    """Return the fewest rows that a time range should have: `share` of the previous range's if comparable, otherwise
+    1.
+    """
     if row_count_before is None or not is_row_count_comparable(unit, row_count_before):
         return 1
     return max(1, int(row_count_before * share))

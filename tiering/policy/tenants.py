@@ -1,4 +1,4 @@
-"""Parse a dataset's `tenant_retention`."""
+"""Parse a dataset's `tenant_retention` setting, which lets the rows of some tenants expire earlier than the others."""
 
 from __future__ import annotations
 

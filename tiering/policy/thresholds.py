@@ -22,7 +22,9 @@ METRICS = {
     "slow_query_count": (">", "10/min", {"/min": 1.0}),
     "cache_memory_utilization": (">", "85%", _SHARE),
 }
-"""Metric → the comparison of its alert, an example of a threshold, and the factor of each unit."""
+"""For each metric: the comparison that its alert uses, an example threshold, and the factor for each unit of
+measure.
+"""
 
 _ALIASES = {"query_time_p95": "query_execution_time_p95"}
 _CONDITION = re.compile(r"(?P<metric>\w+) *(?P<sign>[<>]) *(?P<number>[0-9]{1,9}(\.[0-9]+)?) *(?P<unit>\S*)")
@@ -37,13 +39,13 @@ class AlertThreshold:
 
 
 def parse_thresholds(text: str, file: str) -> dict[str, AlertThreshold]:
-    """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
+    """Parse the `alert_thresholds` section from the text of a policy file. Raises PolicyError if it is invalid."""
     at = PolicyKey(file, SECTION)
     return read_thresholds(read_sections(text, at).get(SECTION), at)
 
 
 def read_thresholds(body: object, at: PolicyKey) -> dict[str, AlertThreshold]:
-    """Validate the section's value, and return the thresholds by metric."""
+    """Parse the value of the `alert_thresholds` section, and return the thresholds by metric name."""
     thresholds = {}
     for severity, conditions in at.read_mapping({} if body is None else body, SEVERITIES).items():
         if not isinstance(conditions, list):

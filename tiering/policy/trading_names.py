@@ -1,33 +1,35 @@
-"""Dataset and column names from the shipped trading policy that get special treatment. All are optional."""
+"""The names of the TradingAgents-CN datasets and columns that Tiering treats specially. A policy need not have any of
+them.
+"""
 
 from __future__ import annotations
 
 from tiering.model import Dataset
 
 BARS = "market_bars"
-"""The dataset of price bars. It marks a policy as the trading platform's, with cache warming and adoption."""
+"""The dataset of price bars. A policy that has it also gets cache warming and the import from TradingAgents-CN."""
 
 PLATFORM_BARS = "index_bars"
 PLATFORM_MARKET = "CN"
-"""The dataset of the daily bars that are adopted from TradingAgents-CN, and their exchange."""
+"""The market of the daily price bars that are imported from TradingAgents-CN into the dataset `PLATFORM_BARS`."""
 
 ORIGINALS = "originals"
 _ORIGINALS_KEY = ("namespace", "series", "ts", "id", "version")
-"""The dataset that stores the platform's documents byte for byte."""
+"""The key columns of the dataset `originals`, which stores TradingAgents-CN's documents byte for byte."""
 
 USER_TABLES = ("user_activity", "user_configurations", "positions", "alert_triggers")
-"""Cache warming also reads these tables, which one script creates."""
+"""The tables of user data that cache warming reads. One SQL script creates all of them."""
 
 SYMBOL_COLUMN = "symbol"
 MARKET_COLUMN = "market"
-"""Reads are also counted by symbol. A bar's market determines its trading hours."""
+"""The column with a price bar's market, which determines its trading hours."""
 
 INDEX_DEFAULT = (SYMBOL_COLUMN, "session_id")
 """The declared fields that are indexed if a dataset has no `index`, as they were before that key existed."""
 
 QUERY_VIEWS = {"market_data": BARS, "social_media_sentiment": "social_posts"}
 VIEW_TIME_COLUMN = "timestamp"
-"""Aliases from the trading platform's SQL that `tiering query` accepts: two datasets and their time column."""
+"""The name that TradingAgents-CN's SQL uses for the time column of the `QUERY_VIEWS`. `tiering query` accepts it."""
 
 TRADING_SUITES = (
     *("market_bars", "technical_indicators", "financial_statements", "user_activity", "audit_log"),
@@ -42,5 +44,9 @@ def has_trading_hours(dataset: Dataset) -> bool:
 
 
 def is_originals(name: str, key: object) -> bool:
-    """Return whether a dataset is the shipped `originals`, and not a user's own with the same name."""
+    """Return whether a dataset is Tiering's built-in `originals`, which keeps exact copies of TradingAgents-CN's
+    documents.
+
+    The key is compared too, because a user's own dataset may have the same name.
+    """
     return name == ORIGINALS and isinstance(key, list | tuple) and set(map(str, key)) == set(_ORIGINALS_KEY)

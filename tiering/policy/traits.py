@@ -1,4 +1,6 @@
-"""Derive the fixed properties of a dataset from its name and key. Only `originals` has special properties."""
+"""Dataset properties that the policy file cannot set. Only the built-in dataset `originals` differs from the
+defaults.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +11,12 @@ from tiering.policy.trading_names import is_originals
 
 @dataclass(frozen=True, slots=True)
 class DatasetTraits:
-    """The properties of a dataset that no policy can set. The defaults are those of an ordinary dataset.
+    """The properties of a dataset that the policy file cannot set. The defaults are those of an ordinary dataset.
 
     Attributes:
-        expires: whether its policy must have a retention. Otherwise it must have none.
-        compacts_small_files: whether compaction combines its small lake files.
-        unique_texts, blob_column: the options of `write_parquet` for its lake files.
+        expires: Whether the dataset must have a retention setting. If false, it must not have one.
+        compacts_small_files: Whether compaction combines the dataset's small Parquet files.
+        unique_texts, blob_column: The options of `write_parquet` for the dataset's Parquet files.
     """
 
     expires: bool = True
@@ -24,7 +26,11 @@ class DatasetTraits:
 
 
 def dataset_traits(name: str, key: object) -> DatasetTraits:
-    """Return the traits of the dataset with this name and key. The key need not be validated yet."""
+    """Return the properties that the policy file cannot set, such as whether data may expire, for this dataset name and
+    key.
+
+    The key need not be validated yet.
+    """
     if not is_originals(name, key):
         return DatasetTraits()
     return DatasetTraits(

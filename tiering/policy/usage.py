@@ -1,4 +1,6 @@
-"""Which stores and files a policy file uses. Nothing is started, scheduled or monitored for other stores."""
+"""Find out which servers and files a policy file uses. Tiering does not start, schedule or monitor the other
+servers.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,10 @@ MONGODB = "mongodb"
 REDIS = "redis"
 S3 = "s3"
 REQUIRED_STORES = frozenset({POSTGRESQL, S3})
-"""The ledger is in PostgreSQL and the lake in S3, whatever the datasets are."""
+"""The stores that every installation needs: PostgreSQL for Tiering's metadata, and S3 for the Parquet files."""
 OPTIONAL_STORES = (MONGODB, REDIS)
 CACHE = "cache"
-"""`cache: redis` asks for the cache of the access client."""
+"""The top-level policy key that enables the client library's Redis cache: `cache: redis`."""
 
 
 def used_stores(text: str, file: str) -> frozenset[str]:
@@ -37,20 +39,26 @@ def keys_by_store(text: str, file: str) -> dict[str, list[str]]:
 
 
 def referenced_files(text: str, file: str) -> list[str]:
-    """Return the paths of the suites and SQL files that a policy file names, as it writes them."""
+    """Return the paths of the data quality suites and SQL scripts that a policy file refers to, exactly as written
+    there.
+    """
     bodies = map(_mapping_or_empty, _mapping_or_empty(read_sections(text, PolicyKey(file)).get("datasets")).values())
     values = (body.get(key) for body in bodies for key in ("suite", "schema"))
     return sorted({value for value in values if isinstance(value, str) and ("." in value or "/" in value)})
 
 
 def hot_store(dataset_body: object) -> object:
-    """Return the hot store that a dataset's entry names or implies. It is not validated."""
+    """Return the hot database type of an unparsed dataset entry: its `hot` key, or else the default. It is not
+    validated.
+    """
     fields = _mapping_or_empty(dataset_body)
     return fields.get("hot", MONGODB if "collection" in fields else POSTGRESQL)
 
 
 def _store_mentions(document: dict[str, object]) -> Iterator[tuple[str, object]]:
-    """Yield each key whose value can be the name of a store, with that value."""
+    """Yield `(key path, value)` for each place in a policy file that can name a server type, such as `mongodb` or
+    `redis`.
+    """
     yield CACHE, document.get(CACHE)
     for name, body in _mapping_or_empty(document.get("datasets")).items():
         yield f"datasets.{name}", hot_store(body)
