@@ -1,7 +1,8 @@
-"""What every command and task starts with: the policy file, the open stores and the selected datasets.
+"""The setup that every command and task starts with: load the policy file, connect to the databases and S3, pick
+datasets.
 
-Imports are inside the functions because `tiering --help` and a flow run's first line must not wait for the settings
-and drivers to load.
+Imports are inside the functions, so that `tiering --help` and a flow run's first log line need not wait for the
+settings and drivers to load.
 """
 
 from __future__ import annotations
@@ -43,12 +44,13 @@ def load_policies(file: Path) -> Policies:
 
 
 def lint_policies(file: Path, *checks: Check) -> list[LintFinding]:
-    """Return what `tiering policies lint` and `tiering doctor` report about a policy file.
+    """Check a policy file for likely mistakes, and return the findings for `tiering policies lint` and `tiering
+    doctor`.
 
-    `checks` are the checks that need a feature's code.
+    `checks` are additional checks from packages that this one cannot import.
 
     Raises:
-        PolicyError: the file is unreadable or invalid.
+        PolicyError: The file is unreadable or invalid.
     """
     from tiering.context.schemas import lint_schemas
     from tiering.context.suite_files import lint_suite_files
@@ -75,7 +77,7 @@ def backup_retention_days(file: Path) -> int:
 
 @functools.lru_cache(maxsize=4)
 def _parse_policies_cached(text: str, file: str) -> Policies:
-    """Parse a policy file, with caching: parsing takes 45 ms, as long as all steps of moving a small unit."""
+    """Parse a policy file, and cache the result. Parsing takes 45 ms, which is as long as a whole small move."""
     from tiering.policy.parser import parse_policies
 
     return parse_policies(text, file)
@@ -83,9 +85,9 @@ def _parse_policies_cached(text: str, file: str) -> Policies:
 
 @contextmanager
 def open_current_stores() -> Iterator[Stores]:
-    """Open the stores named in the settings, and close their connections on exit.
+    """Yield the connections to the configured databases and S3 buckets (a `Stores` object), and close them on exit.
 
-    A nested call shares the stores of the outer one. See also `reuse_stores`.
+    A nested call shares the connections of the outer call. See also `reuse_stores`.
     """
     if (current_stores := _current_stores.get()) is not None:
         yield current_stores
@@ -106,9 +108,9 @@ def open_current_stores() -> Iterator[Stores]:
 
 @contextmanager
 def reuse_stores() -> Iterator[None]:
-    """Let `open_current_stores` reuse its stores within this block: connecting costs more than most steps.
+    """Within this block, keep the connections of `open_current_stores` open between calls, because connecting is slow.
 
-    This includes the calls in threads that have a copy of this context, as Prefect's have.
+    This also applies to calls in threads that have a copy of this context, as Prefect's threads have.
     """
     pool = _IdleStores()
     token = _idle_stores.set(pool)
@@ -129,7 +131,10 @@ class _IdleStores:
 
     @contextmanager
     def borrow(self, settings: Settings, policies: Policies) -> Iterator[Stores]:
-        """Lend idle stores, or new ones. Stores are not reused after an error, or a change of settings or policy."""
+        """Yield an idle `Stores` object from the pool, or open a new one, and put it into the pool afterwards.
+
+        An object is not reused after an error, or after the settings or the policy have changed.
+        """
         from tiering.stores.opening import open_stores
 
         with self._lock:
@@ -146,7 +151,7 @@ class _IdleStores:
                     self._idle.append((settings, stores, exit_stack.pop_all()))
 
     def close(self) -> None:
-        """Close the idle stores now, and the others when they come back."""
+        """Close the idle connections in the pool. Connections that are in use are closed when they are returned."""
         with self._lock:
             self._is_closed = True
             idle = self._idle
@@ -189,7 +194,8 @@ def select_datasets(policies: Policies, dataset: str | None = None, data_class: 
 def choose_datasets(
     policies: Policies, data_class: str | None, dataset: str | None, *, has_mongo: bool
 ) -> list[Dataset]:
-    """List the datasets that a run covers; none for a class whose datasets never move.
+    """List the datasets that a run for this data class or dataset works on. Empty for a class whose datasets never
+    move.
 
     Without MongoDB, a run that also covers tables or files leaves out the collections, with a warning.
 

@@ -1,4 +1,6 @@
-"""Find the SQL script that creates a dataset's hot table: the user's own, or one that comes with the shipped policy."""
+"""Find the SQL script that creates a dataset's hot table: the user's own script, or one that is bundled with
+Tiering.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from tiering.policy.reader import PolicyKey
 from tiering.settings import read_text
 
 SHIPPED = Path(PROJECT, "deployments", "schema")
-"""One script per table of the shipped policy, named after its dataset."""
+"""The directory with the bundled SQL scripts: one for each table of the default policy, named after its dataset."""
 
 
 def read_schema(policies: Policies, dataset: Dataset) -> str:
@@ -41,7 +43,7 @@ def read_schema(policies: Policies, dataset: Dataset) -> str:
 
 
 def lint_schemas(policy: PolicyFile) -> Iterator[LintFinding]:
-    """Report the `schema:` files that cannot be read."""
+    """Yield a lint problem for each dataset whose `schema:` key names an SQL file that is unreadable or empty."""
     for dataset in policy.policies.datasets:
         try:
             read_schema(policy.policies, dataset)
@@ -53,15 +55,18 @@ def lint_schemas(policy: PolicyFile) -> Iterator[LintFinding]:
 
 @cache
 def shipped_script(name: str) -> str:
-    """Return the shipped script of a dataset's name; empty if there is none."""
+    """Return the bundled SQL script that creates the table for the dataset `name`, or an empty string if there is
+    none.
+    """
     path = SHIPPED / f"{name}.sql"
     return read_text(path) if path.is_file() else ""
 
 
 def is_shipped_table(dataset: Dataset) -> bool:
-    """Return whether a dataset is a table of the shipped policy, and not a user's own that has the same name.
+    """Return whether a dataset's table is created by one of Tiering's bundled SQL scripts.
 
-    It is if it has no `schema:`, and the shipped table of that name has every column of its key.
+    That is the case if the dataset has no `schema:`, and the script with its name has every column of its key. The key
+    is compared because a user's own table may have the same name.
     """
     if dataset.form is not Form.TABLE or dataset.schema:
         return False
@@ -69,11 +74,10 @@ def is_shipped_table(dataset: Dataset) -> bool:
 
 
 def trading_datasets(policies: Policies, names: Iterable[str]) -> list[str]:
-    """Return the `names` that the policy defines compatibly with the shipped trading policy.
+    """Return those of `names` that the policy defines in the same way as Tiering's default policy for trading data.
 
-    This is for features that rely on the columns of those datasets.
-
-    A table that replaces a shipped one with `schema:` counts if it keeps the key columns.
+    This is for features that rely on the columns of those datasets. A table with its own `schema:` counts if the
+    bundled table has all of its key columns.
     """
 
     def matches_shipped(dataset: Dataset | None) -> bool:
@@ -85,7 +89,7 @@ def trading_datasets(policies: Policies, names: Iterable[str]) -> list[str]:
 
 
 def require_trading_datasets(policies: Policies, names: Iterable[str], operation: str) -> None:
-    """Raise BadArgument if the policy lacks any of the shipped trading datasets that a feature needs."""
+    """Raise BadArgument if the policy lacks one of these datasets from Tiering's default policy for trading data."""
     wanted_names = list(dict.fromkeys(names))
     known_names = trading_datasets(policies, wanted_names)
     if missing_names := [name for name in wanted_names if name not in known_names]:

@@ -1,4 +1,4 @@
-"""Read a dataset's expectation suite.
+"""Read the file with a dataset's data quality rules, which is a Great Expectations suite.
 
 The file is read at every use, so an edit applies at once, also in a long-running process. Only parsing is cached.
 """
@@ -21,15 +21,15 @@ SHIPPED_DIR = Path(PROJECT, "deployments", "suites")
 
 
 def suite_path(dataset: Dataset) -> Path:
-    """Return the file of a dataset's suite."""
+    """Return the path of the JSON file with a dataset's data quality rules: the user's own file, or a bundled one."""
     return Path(dataset.suite_file) if dataset.suite_file else SHIPPED_DIR / f"{dataset.suite or 'default'}.json"
 
 
 def load_suite(dataset: Dataset) -> Suite:
-    """Read and parse a dataset's suite.
+    """Read and parse the JSON file with a dataset's data quality rules.
 
     Raises:
-        PolicyError: the file is missing, too large, not JSON or not a suite.
+        PolicyError: The file is missing, too large, not JSON or not a Great Expectations suite.
     """
     file = suite_path(dataset)
     operation = f"read the suite of {dataset.name}"
@@ -49,7 +49,9 @@ _parse = functools.lru_cache(maxsize=64)(parse_suite)
 
 
 def describe_missing_columns(dataset: Dataset, absent: Iterable[str], present: Sequence[str]) -> list[str]:
-    """Describe the columns that a suite names and the dataset lacks."""
+    """Return a message for each column that the data quality rules use but the dataset lacks, suggesting a similar
+    name.
+    """
     noun = "column" if dataset.form is Form.TABLE else "declared field"
     problems = []
     for name in dict.fromkeys(absent):
@@ -59,7 +61,7 @@ def describe_missing_columns(dataset: Dataset, absent: Iterable[str], present: S
 
 
 def suite_remedy(dataset: Dataset) -> str:
-    """Say what to do about a suite that cannot run."""
+    """Return the advice to show to the user when a dataset's data quality rules cannot be run."""
     if dataset.suite_file:
         return (
             "Correct the suite of data quality rules (docs/reference/checkpoints.md). Until then, the dataset's rows "
@@ -69,13 +71,16 @@ def suite_remedy(dataset: Dataset) -> str:
 
 
 def bad_suite_finding(dataset: Dataset, problem: str) -> LintFinding:
-    """Build lint's finding for an expectation that cannot run."""
+    """Build the lint problem for a data quality rule of this dataset that cannot be run."""
     text = f"{suite_path(dataset)}: {problem}"
     return LintFinding(LintSeverity.PROBLEM, f"datasets.{dataset.name}.suite", "bad_suite", text, suite_remedy(dataset))
 
 
 def lint_suite_files(policy: PolicyFile) -> Iterator[LintFinding]:
-    """Report unreadable suites, and shipped ones that need undeclared fields. `trial.lint_suites` does the rest."""
+    """Yield lint findings for data quality suites that are unreadable, unused, or bundled but need an undeclared field.
+
+    `trial.lint_suites` makes the checks that need Great Expectations.
+    """
     for dataset in policy.policies.datasets:
         key = f"datasets.{dataset.name}.suite"
         if not dataset.has_rows and dataset.suite != "default":
