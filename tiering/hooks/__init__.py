@@ -1,8 +1,9 @@
-"""What the engine needs from the code for TradingAgents-CN ("the platform").
+"""The interface through which Tiering's core calls its TradingAgents-CN integration ("the platform").
 
-`tiering.tradingagents` is built on the engine, but the engine must also consult it: a deletion or a recovery could
-destroy the only copy of a document that the gateway has trimmed. interface.py declares the protocol, and loader.py
-finds its implementation by name. There is no default: without the implementation, the operation stops.
+`tiering.tradingagents` is built on the core, but the core must also consult it: a deletion or a recovery could destroy
+the only copy of a document that the gateway has moved out of the application's MongoDB. interface.py declares the
+protocol, and loader.py finds its implementation by name. There is no default: without the implementation, the operation
+stops.
 
 Rejected alternatives:
 

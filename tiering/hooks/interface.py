@@ -35,69 +35,91 @@ class Platform(Protocol):
     def require_deletable_rows(
         self, stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[bytes]], now: datetime
     ) -> None:
-        """Before a deletion: raise HeldError if one of the rows is the only copy of a trimmed document."""
+        """Raise HeldError if a row that is about to be deleted is the only copy of a document that was moved out of
+        MongoDB.
+        """
 
     @abstractmethod
     def wait_for_adoption(self, stores: Stores, wait_seconds: float) -> None:
-        """During an erasure: wait for a round of `tiering adopt` that began earlier, and may still copy the person.
+        """Wait for a running import from TradingAgents-CN (`tiering adopt`) to finish its current pass.
+
+        An erasure calls this, because a pass that began earlier may still copy the erased person's data.
 
         Raises:
-            LeaseHeld: the round did not end in time.
+            LeaseHeld: The pass did not end in time.
         """
 
     @abstractmethod
     def erasure_limits(self, stores: Stores, names: Collection[str]) -> list[str]:
-        """Describe the data of an adopted TradingAgents-CN that an erasure of these IDs does not cover."""
+        """Return messages about the data in TradingAgents-CN that erasing the people with these IDs does not remove."""
 
     @abstractmethod
     def lock_out_trims(self, server: MongoServer, ledger_url: SecretStr) -> AbstractContextManager[None]:
-        """Prevent the gateway from trimming documents while a dump without an oplog runs.
+        """Keep the gateway from moving documents out of MongoDB ("trimming") while a dump without an oplog runs.
 
-        Such a dump would miss the documents that a trim removes in the meantime.
+        Such a dump would miss the documents that are removed in the meantime.
 
         Raises:
-            CommitConflict: a trim did not end in time, or one may have run during the dump.
+            CommitConflict: A running trim did not end in time, or a trim may have run during the dump.
         """
 
     @abstractmethod
     def is_gateway_database(self, database: str) -> bool:
-        """Return whether the gateway records its trims in this MongoDB database."""
+        """Return whether this is the MongoDB database in which the gateway records which documents it has moved out."""
 
     @abstractmethod
     def count_trimmed(self, server: MongoServer, databases: Collection[str]) -> Counter[str]:
-        """Count the trimmed documents by database. `databases` are those that the login may read."""
+        """Count, by database, the documents that the gateway has moved out of MongoDB. `databases` are those the login
+        may read.
+        """
 
     @abstractmethod
     def verify_restored_mongo(self, url: SecretStr, backup_id: str, now: datetime) -> None:
-        """Raise VerificationError unless the trimmed documents that a test-restored server refers to still exist."""
+        """Check a test restore of MongoDB: raise VerificationError if it refers to moved-out documents that Tiering no
+        longer has.
+        """
 
     @abstractmethod
     def postgres_recovery_warnings(self, at: datetime) -> list[str]:
-        """Return warnings for a recovery plan about trimmed documents whose only copy was saved after `at`."""
+        """Return warnings about the documents moved out of MongoDB whose only copy a PostgreSQL recovery to `at` would
+        lose.
+        """
 
     @abstractmethod
     def before_postgres_recovery(self, settings: Settings, stack_dir: Path | None, at: datetime) -> None:
-        """Recall the trimmed documents that a recovery to `at` would lose. A failure is logged, and does not stop it.
+        """Before PostgreSQL is recovered to `at`, copy the documents that it would lose back into the application's
+        MongoDB.
 
-        `stack_dir` is the embedded stack whose PostgreSQL may be started for this.
+        A failure is logged, and does not stop the recovery. `stack_dir` is the directory of the embedded servers, whose
+        PostgreSQL may be started for this.
         """
 
     @abstractmethod
     def reconcile(
         self, stores: Stores, now: datetime, *, dry_run: bool, unrepaired_datasets: Collection[str] = ()
     ) -> list[Loss]:
-        """After a reconciliation: record the stubs that the ledger lacks, and return the lost trimmed documents."""
+        """After `tiering reconcile`, compare the gateway's placeholders for moved-out documents with Tiering's
+        metadata.
+
+        Record the placeholders that the metadata lacks, and return the documents that have been lost.
+        """
 
     @abstractmethod
     def followed_until(self, stores: Stores) -> datetime | None:
-        """Return when the last complete round of `tiering adopt follow` began; None unless the platform is followed."""
+        """Return when the last complete sync from TradingAgents-CN (`tiering adopt follow`) began, or None if it is not
+        synced.
+        """
 
     @abstractmethod
     def undecided_databases(self, stores: Stores) -> list[str]:
-        """List the databases that may belong to TradingAgents-CN, and on which the operator has yet to decide."""
+        """List the MongoDB databases that may belong to TradingAgents-CN, and that the operator has yet to confirm or
+        rule out.
+        """
 
     @abstractmethod
     def open_gateway_collector(
         self, settings: Settings, stores: Stores
     ) -> AbstractContextManager[Callable[[], Sample]]:
-        """Open the monitor's collector of the gateway's metrics. It needs TIERING_PLATFORM_URL."""
+        """Return a context manager that yields a function for reading the gateway's metrics. It needs
+        TIERING_PLATFORM_URL.
+        """

@@ -13,10 +13,10 @@ IMPLEMENTATION = "tiering.tradingagents.hooks:TradingPlatform"
 
 @cache
 def load_platform() -> Platform:
-    """Return the implementation, which is imported on the first call.
+    """Import and return the TradingAgents-CN integration, which implements `Platform`. The result is cached.
 
     Raises:
-        PermanentError: it is missing, or lacks a method.
+        PermanentError: The integration is missing, or lacks a method.
     """
     try:
         platform: Platform = resolve_name(IMPLEMENTATION)()
