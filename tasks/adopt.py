@@ -59,7 +59,7 @@ def follow() -> FollowRound | str:
 
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
-    """Compare the platform's database with the datasets, in every tier. The task fails if they differ."""
+    """Compare TradingAgents-CN's database with the copied data in every storage tier. The task fails if they differ."""
     with open_task_stores() as stores, _open_platform() as platform:
         results, counts = adoption.api.verify(stores, platform, _ignore_progress)
         findings = adoption.check_adoption(stores, platform, _ignore_progress)
@@ -81,7 +81,7 @@ def _ignore_progress(_count: int, _name: str) -> None:
 
 
 def show_datasets(step: str, results: Sequence[ComparisonResult]) -> None:
-    """Publish the expected, written, missing and different rows of each dataset."""
+    """Publish a Prefect artifact with the numbers of expected, written, missing and different rows for each dataset."""
     rows = [
         {
             "dataset": result.dataset,
@@ -97,7 +97,9 @@ def show_datasets(step: str, results: Sequence[ComparisonResult]) -> None:
 
 
 def show_collections(step: str, counts: Sequence[ConversionCounts]) -> None:
-    """Publish each collection's target dataset, and the defects found in its documents."""
+    """Publish a Prefect artifact that shows each source collection's target dataset, and the defects in its
+    documents.
+    """
     rows = [
         {
             "collection": stats.collection,

@@ -1,4 +1,4 @@
-"""The form on which an operator approves a recovery, a repair or a failover."""
+"""Ask an operator to approve a recovery, a repair or a failover, through a form in the Prefect UI."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ APPROVAL_SECONDS = 4 * 3600
 
 
 def request_approval(plan: RecoveryPlan | SwitchPlan | RepairReport, seconds: int = APPROVAL_SECONDS) -> str | None:
-    """Pause the run until an operator submits the form with the plan; return who approved, or None if nobody did.
+    """Pause the flow run until an operator approves `plan` in the Prefect UI. Return who approved it, or None if nobody
+    did.
 
-    After a mistyped phrase the form is shown again, for the same plan. No task runs meanwhile, so no watchdog does.
+    If the confirmation phrase is mistyped, the form is shown again for the same plan. The wait does not count as a hung
+    task.
     """
     bases: Any = (RunInput, Approval)
     label = f"Write: {plan.phrase}" if plan.phrase else "Leave this empty: nothing is overwritten."

@@ -19,7 +19,7 @@ from tiering.model.text import Link, format_time, markdown
 from tiering.process.manual import resolve_citations
 
 ROWS_MAX = 500
-"""The most rows in a table artifact. `tiering explain` and the ledger have all of them."""
+"""The maximum number of rows in a table artifact. `tiering explain` shows all rows."""
 
 
 def artifact_key(*words: str) -> str:
@@ -52,7 +52,9 @@ def publish_page(page: str, key: str, text: str | None = None) -> None:
 
 
 def start_progress(key: str, text: str) -> Callable[[int, int], None]:
-    """Publish a progress bar, and return a function that updates it with the numbers done and in total."""
+    """Publish a progress bar in the Prefect UI. Return a function that updates it, given the work done and the
+    total.
+    """
     progress = cast(UUID, create_progress_artifact(0.0, key, markdown(text)))  # typed for async callers too
     last_count = 0
 

@@ -56,12 +56,12 @@ def list_sources(store: StoreName, source: str | None) -> list[str]:
 def take_backup(
     source: str, store: StoreName, kind: BackupKind, now: datetime, if_changed: bool, proof: bool
 ) -> str | None:
-    """Take a backup and return its id.
+    """Take a backup of one server, and return the backup's id.
 
-    A full backup waits while another run holds the lease, and other kinds are skipped.
-    The task is also skipped if the server does not support this kind of backup, or if
-    `if_changed` is set and nothing has changed. A run for the first backup uses the one that an archiver has taken.
-    The message of a completed task has the backup's caveats.
+    If another backup of that server is running, a full backup waits for it, and any other kind is skipped. The task is
+    also skipped if the server does not support this kind of backup, or if `if_changed` is set and nothing has changed.
+    The run for an installation's first backup reuses a backup that the WAL or oplog archiver has already taken. The
+    task's final message lists any caveats about the backup.
     """
     is_first = FIRST_BACKUP_TAG in runtime.flow_run.tags
     # Waiting for a dead machine's lease to expire avoids skipping a whole backup.
@@ -97,7 +97,7 @@ def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
 @task(name="test-restore backup", task_run_name="test-restore {source}", **ONCE)
 @watch_progress()
 def test_restore(source: str, backup_id: str | None, now: datetime) -> CatalogueEntry | None:
-    """Restore a backup onto a scratch server, which reads it back too, and return its updated catalogue entry."""
+    """Test a backup by restoring it on a temporary server, and return its updated entry in the backup catalogue."""
     if backup_id is None:
         return mark_skipped(NO_BACKUP, None)
     steps = _open_steps(now)
@@ -109,7 +109,9 @@ def test_restore(source: str, backup_id: str | None, now: datetime) -> Catalogue
 
 
 def list_kinds(store: StoreName) -> tuple[BackupKind, ...]:
-    """Return a store's kinds of backup, the full ones first."""
+    """Return the kinds of backup, such as full and incremental, that a type of database supports. Full kinds come
+    first.
+    """
     return KINDS[store]
 
 
@@ -141,7 +143,7 @@ def _log_skip_reason(reason: TieringError) -> str:
 @task(name="mirror the catalogue", **EFFECT)
 @watch_progress()
 def mirror_catalogue() -> int:
-    """Copy the catalogue to PostgreSQL, and return the number of backups."""
+    """Copy the list of backups from the backup repository to PostgreSQL, and return the number of backups."""
     return backups.api.mirror_catalogue(*backups.api.open_configured_catalogue())
 
 
@@ -221,9 +223,9 @@ def show_retention(results: Sequence[RetentionResult], dry_run: bool) -> None:
 
 
 def report_failures(store: StoreName, sources: Sequence[str], *steps: Iterable[Stage[Any]]) -> dict[str, str]:
-    """Emit an event for each source for which a step has failed, and return the errors by `store/source`.
+    """Emit a Prefect event for each server whose backup step has failed. Return the errors, keyed by `store/source`.
 
-    Each of `steps` has one stage per source.
+    Each of `steps` has one task run per server.
     """
     problems = {}
     for stages in steps:
@@ -235,12 +237,12 @@ def report_failures(store: StoreName, sources: Sequence[str], *steps: Iterable[S
 
 
 def report_failure(store: StoreName, source: str, problem: str) -> None:
-    """Emit the event that automations turn into a notification."""
+    """Emit a Prefect event for a failed backup, which automations turn into a notification."""
     emit_event(FAILED_EVENT, {"prefect.resource.id": f"tiering.backup.{store}.{source}"}, payload={"problem": problem})
 
 
 def report_gaps(gaps: Sequence[LogGap]) -> None:
-    """Emit an event for each archive problem, and publish a table of them."""
+    """Emit a Prefect event for each gap or delay in the WAL and oplog archives, and publish a table of them."""
     for gap in gaps:
         resource = {"prefect.resource.id": f"tiering.log.{gap.store}.{gap.source}"}
         emit_event(GAP_EVENT, resource, payload={"problem": gap.text})

@@ -1,4 +1,4 @@
-"""Prefect tasks that combine small Parquet files in the lake into larger files, and publish the result."""
+"""Prefect tasks that compact small Parquet files on S3 into larger files, and publish the result."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
 @task(name="prepare compaction", task_run_name="prepare", **EFFECT)
 def prepare(dry_run: bool) -> None:
-    """Create or migrate the ledger. A dry run only warns if the stores have diverged."""
+    """Create or migrate Tiering's metadata tables. A dry run changes nothing, and only warns if a database was
+    restored.
+    """
     with open_task_stores() as stores:
         if dry_run:
             integrity.warn_if_diverged(stores)
@@ -30,7 +32,7 @@ def prepare(dry_run: bool) -> None:
 
 @task(name="compact files", task_run_name="compact {dataset}", **EFFECT)
 def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[CompactionResult]:
-    """Compact a dataset's small lake files, or list what would be compacted."""
+    """Compact a dataset's small Parquet files into larger ones. With `dry_run`, only list what would be compacted."""
     with open_task_stores() as stores:
         return maintenance.compact_dataset(stores, planning.require_dataset(stores, dataset), owner, dry_run=dry_run)
 

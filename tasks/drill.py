@@ -48,7 +48,9 @@ def choose_points(
     check: str | None,
     quick: bool,
 ) -> tuple[RecoveryDrill, DrillPlan]:
-    """Open the drill, and choose what it restores. The task fails if a backup is missing or stale."""
+    """Start a disaster recovery test, and choose the points in time to restore. The task fails if a backup is missing
+    or stale.
+    """
     drill = resources.enter_context(recovery.api.open_drill(tier, incident, seed, incident_at, check, is_quick=quick))
     plan = drill.choose_points()
     return stage_state(plan.outcome, (drill, plan))
@@ -65,46 +67,50 @@ def search_corruption(drill: RecoveryDrill) -> DrillPlan:
 @task(name="restore to scratch", task_run_name="restore {source} ({point.pick})", **ONCE)
 @watch_progress()
 def restore_to_scratch(drill: RecoveryDrill, point: RecoveryPoint, source: str) -> StageOutcome:
-    """Restore one source from the backups onto scratch servers."""
+    """Restore one backed-up server from its backups onto a temporary server."""
     return stage_result(drill.restore(point, source))
 
 
 @task(name="verify restore", task_run_name="verify {source} ({point.pick})", **ONCE)
 @watch_progress()
 def verify_restore(drill: RecoveryDrill, point: RecoveryPoint, source: str) -> StageOutcome:
-    """Check a restored source, and compare its schema with the primary's."""
+    """Check a restored server's data, and compare its schema with that of production."""
     return stage_result(drill.verify(point, source))
 
 
 @task(name="compare stores", task_run_name="compare stores ({point.pick})", **ONCE)
 @watch_progress()
 def compare_stores(drill: RecoveryDrill, point: RecoveryPoint) -> StageOutcome:
-    """Check that all sources were restored to the same point of one history."""
+    """Check that all databases and buckets were restored to the same point in time, on the same history."""
     return stage_result(drill.compare(point))
 
 
 @task(name="probe component", task_run_name="probe {component}", **ONCE)
 @watch_progress()
 def probe_component(drill: RecoveryDrill, component: str) -> StageOutcome:
-    """Run a component's probes on the restored stores."""
+    """Run the test queries of one application component against the restored databases."""
     return stage_result(drill.probe(component))
 
 
 @task(name="stop scratch servers", task_run_name="stop servers ({point.pick})", **ONCE)
 @watch_progress()
 def stop_servers(drill: RecoveryDrill, point: RecoveryPoint) -> None:
-    """Stop the scratch servers of a recovery point, and free their disk space."""
+    """Stop the temporary servers that were restored to one point in time, and free their disk space."""
     drill.release(point)
 
 
 @task(name="measure RTO and RPO", task_run_name="measure RTO and RPO", **ONCE)
 def measure_rto_rpo(drill: RecoveryDrill) -> DrillReport:
-    """Build the report. The task fails if the drill has not passed."""
+    """Measure the recovery time (RTO) and the data loss (RPO), and build the report. The task fails if the test has not
+    passed.
+    """
     return failed_unless_passed(drill.report())
 
 
 def stage_result(outcome: StageOutcome) -> StageOutcome:
-    """Return the outcome of a drill's stage as the result of its task."""
+    """Return the outcome of one step of a disaster recovery test, as a task result whose state shows whether it
+    passed.
+    """
     return stage_state(outcome, outcome)
 
 
@@ -124,7 +130,7 @@ def failed_unless_passed(report: DrillReport) -> DrillReport:
 
 @task(name="store report", task_run_name="sign and store report", **ONCE)
 def keep_evidence(report: DrillReport) -> str:
-    """Sign the report, store it in the vault, and return its location."""
+    """Sign the report of a disaster recovery test, store it in the backup repository, and return its location."""
     return recovery.api.store_evidence(report)
 
 
@@ -139,7 +145,7 @@ def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, 
 
 
 def show_report(report: DrillReport, outcomes: tuple[tuple[str, str], ...], evidence: str) -> None:
-    """Publish the drill's report."""
+    """Publish the report of a disaster recovery test as a page in the Prefect UI."""
     key = artifact_key("drill", *([f"tier-{report.tier}"] if report.tier else []), report.incident)
     publish_page(recovery_plan.markdown_of(report, outcomes, evidence), key, report.drill_id)
 
@@ -150,5 +156,5 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
 
 
 def failure_codes(report: DrillReport) -> tuple[str, ...]:
-    """Return the codes of the report's defects and missed objectives."""
+    """Return the codes of the defects and missed recovery objectives in a disaster recovery test's report."""
     return recovery_plan.failure_codes(report)

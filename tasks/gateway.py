@@ -21,7 +21,7 @@ from tiering.tradingagents import gateway
 @task(name="list trimmed collections", **PLAN)
 @watch_progress()
 def list_collections() -> list[str]:
-    """List the collections for which an operator has started trimming."""
+    """List the MongoDB collections for which an operator has enabled the removal of old documents."""
     return gateway.api.scheduled_collections(load_settings())
 
 

@@ -33,15 +33,15 @@ if TYPE_CHECKING:
     from tiering.lifecycle import GroupOutcome
 
 Upstream: TypeAlias = Any
-"""The input of a move step: a `MoveGroup`, or the previous step wrapped in `allow_failure`.
+"""The input of a move step: either the group of moves itself, or the previous task wrapped in `allow_failure`.
 
-Prefect resolves the latter to that step's group or error.
+Prefect resolves the latter to that task's result or error.
 """
 
 
 @task(name="choose datasets", task_run_name="choose datasets", **PLAN)
 def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, ...]:
-    """Return the names of the datasets that a run covers; none for a class whose datasets never move."""
+    """Return the names of the datasets that a flow run covers. Datasets whose rows are never moved are left out."""
     settings = load_settings()
     policies = context.load_policies(settings.policies)
     datasets = context.choose_datasets(policies, data_class, dataset, has_mongo=bool(settings.hot_mongo_url))
@@ -65,7 +65,9 @@ def prepare_dataset(dataset: str, now: datetime, owner: str, forces_search: bool
 def plan_moves(
     dataset: str, now: datetime, transitions: Sequence[Transition], late_rows: LateRows, warns: bool = False
 ) -> Plan:
-    """Plan the moves that are due. Read-only. With `warns`, log a warning if the stores have diverged."""
+    """Plan the moves that are due, without changing anything. With `warns`, log a warning if a database seems to be
+    restored.
+    """
     with open_task_stores() as stores:
         if warns:
             integrity.warn_if_diverged(stores)
@@ -75,7 +77,9 @@ def plan_moves(
 
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
 def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveGroup]:
-    """Record as started the planned moves that fit the budgets, and group them for `lanes` parallel workers."""
+    """Start the planned moves that fit the disk and WAL budgets, and divide them into groups for `lanes` parallel
+    workers.
+    """
     with open_task_stores() as stores:
         groups, warning = lifecycle.begin_groups(stores, plan, now, owner, lanes)
     if warning:
@@ -85,7 +89,7 @@ def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveG
 
 @task(name="defer moves", task_run_name="defer moves of {plan.dataset}", **EFFECT)
 def defer_moves(plan: Plan) -> BudgetWait:
-    """Postpone the moves that exceed the budgets to a later run, and log the reason."""
+    """Postpone the moves that exceed the disk or WAL budgets to a later run, and log the reason."""
     with open_task_stores() as stores:
         wait = space.record_wait(stores, plan)
     get_run_logger().warning("%s: %s", wait.dataset, wait.text)
@@ -103,7 +107,9 @@ def expire_tenants(dataset: str, now: datetime, moved_at: datetime, owner: str, 
 
 
 def _task_run_namer(step: MoveStep) -> Callable[..., str]:
-    """Name a step's task run after its units: `copy 40 units of market_bars, 2024-01-03 … 2024-02-11`."""
+    """Return a function that names a task run after its time ranges, as in `copy 40 units of market_bars, 2024-01-03
+    …`.
+    """
 
     def name(parameters: dict[str, Any]) -> str:
         return f"{step} {group_of(parameters['group']).name}"
@@ -113,13 +119,14 @@ def _task_run_namer(step: MoveStep) -> Callable[..., str]:
 
 @task(name="seal units", task_run_name=_task_run_namer(MoveStep.SEAL), **EFFECT)
 def seal(group: Upstream) -> State[MoveGroup]:
-    """Block writes to the units' rows."""
+    """Make the rows of each time range in the group read-only, so that they cannot change while they are copied."""
     return _run_group_step(MoveStep.SEAL, group_of(group))
 
 
 @task(name="check units", task_run_name=_task_run_namer(MoveStep.CHECK), **EFFECT)
 def check(group: Upstream) -> State[MoveGroup]:
-    """Run the data quality checks on each unit (time range), and quarantine the units that fail.
+    """Run the data quality checks on each time range. A time range that fails is not moved until an operator releases
+    it.
 
     For a move to S3, the Parquet file is written in the same pass.
     """
@@ -128,27 +135,29 @@ def check(group: Upstream) -> State[MoveGroup]:
 
 @task(name="copy units", task_run_name=_task_run_namer(MoveStep.COPY), **EFFECT)
 def copy(group: Upstream) -> State[MoveGroup]:
-    """Write each unit's new copy, which readers do not see yet, unless the check step has written it."""
+    """Copy the rows of each time range to their new tier, unless the check step has done so. Readers do not see the
+    copy yet.
+    """
     return _run_group_step(MoveStep.COPY, group_of(group))
 
 
 @task(name="verify units", task_run_name=_task_run_namer(MoveStep.VERIFY), **EFFECT)
 def verify(group: Upstream) -> State[MoveGroup]:
-    """Compare each new copy with its source."""
+    """Verify by checksum that the new copy of each time range equals its source."""
     return _run_group_step(MoveStep.VERIFY, group_of(group))
 
 
 @task(name="commit units", task_run_name=_task_run_namer(MoveStep.COMMIT), **EFFECT)
 def commit(group: Upstream) -> State[MoveGroup]:
-    """Make each unit's new copy the authoritative copy. The daily cleanup deletes the old copy later."""
+    """Switch readers to the new copy of each time range. The daily cleanup job deletes the old copy later."""
     return _run_group_step(MoveStep.COMMIT, group_of(group))
 
 
 def _run_group_step(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
-    """Run one move step for a group of units, and return a Prefect state that holds the units for the next step.
+    """Run one step for a group of moves. Return a Prefect state that holds the moves which continue to the next step.
 
     Raises:
-        StepFailed: the step failed for a unit. A retry repeats only the unfinished work.
+        StepFailed: The step failed for a move. A retry repeats only the unfinished work.
     """
     if not group.units:
         return Completed(name="Skipped", message="no unit is left for this step", data=group.after_step((), {}, {}))
@@ -177,7 +186,7 @@ def _group_after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
 
 @task(name="take receipts", task_run_name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> tuple[list[Receipt], SpaceUsage | None]:
-    """Return the result or progress (receipt) of each move in the given order, and the dataset's disk usage."""
+    """Return a summary of each move's result or progress, in the given order, and the dataset's disk usage."""
     with open_task_stores() as stores:
         receipts = lifecycle.take_receipts(stores, move_ids)
         dataset = stores.policies.dataset(receipts[0].unit.dataset) if receipts else None

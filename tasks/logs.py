@@ -64,7 +64,7 @@ def is_shipped(function: Callable[..., object]) -> bool:
 
 
 def is_self_explanatory(error: object) -> bool:
-    """Return whether an error's message is enough to act on."""
+    """Return whether an error's message says enough, so that its traceback need not be logged."""
     if isinstance(error, StepFailed):
         error = error.__cause__
     if isinstance(error, FailedRun):

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
 def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> AppliedPlacement:
-    """Score a dataset's data by read frequency, age and importance, to decide what should move early or late.
+    """Score a dataset's time ranges by read frequency, age and importance, to decide which should move early or late.
 
-    The decisions (pins) are recorded, unless this is a dry run.
+    The decisions are saved, unless this is a dry run.
     """
     with open_task_stores() as stores:
         definition = planning.require_dataset(stores, dataset)
@@ -34,7 +34,7 @@ def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> App
 
 
 def show_placement(applied: AppliedPlacement) -> None:
-    """Publish every decision with the terms of its score, changes first."""
+    """Publish a table of the decisions to move data early or late, with the parts of each score. Changes come first."""
     outcome = applied.outcome
     rows = [
         _decision_row(decision)

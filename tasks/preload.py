@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 @task(name="train preload", **EFFECT)
 def train(now: datetime, market: str) -> TrainingResult:
-    """Train on the read log. The model is deployed only if it beats the baselines."""
+    """Train the model that predicts cache reads, using the log of past reads. It is deployed only if it beats simple
+    baselines.
+    """
     with open_task_stores() as stores:
         return access.train_model(stores, now, market=market)
 

@@ -45,7 +45,7 @@ __all__ = ["Verdict", "flow_result", "load_file", "move_range", "run_checkpoint"
 
 PAUSE_SECONDS_MAX = 30
 WAIT_SECONDS_MAX = 6 * 3600
-"""How long a task waits for units that other runs have leased."""
+"""How long a task waits, in seconds, for time ranges that another run is moving."""
 
 T = TypeVar("T")
 
@@ -97,12 +97,12 @@ def run_checkpoint(
 ) -> Verdict:
     """Run the data quality checks on the rows in `[begin, end)` that are due to move out of the hot tier.
 
-    Return the verdict for the whole range. Each unit (the time range that is moved as a whole) is first sealed, which
-    stops its rows from changing. A unit that fails is quarantined. The other units remain sealed until `move_range` or
-    the next scheduled run moves them.
+    Return the verdict for the whole range. Rows are moved one time range at a time, and each such range is first made
+    read-only. A time range that fails is quarantined: it is not moved until you release it. The others stay read-only
+    until `move_range` or the next scheduled run moves them.
 
     Raises:
-        TieringError: a unit could not be checked. A failed checkpoint is a verdict, not an error.
+        TieringError: A time range could not be checked. Rows that fail a check give a negative verdict, not an error.
     """
     span = TimeRange(begin, end)
     now = _now(at)
@@ -174,7 +174,7 @@ def _task_steps(name: str, now: datetime, move_steps: Sequence[Task[..., Any]]) 
 def _move_due_units(
     steps: TaskSteps, members: Sequence[Dataset], rounds: Sequence[tuple[Transition, ...]], span: TimeRange
 ) -> RunReport:
-    """Run the due moves within `span`, waiting and retrying while another run holds the lease on any unit."""
+    """Run the due moves within `span`. If another run is moving one of the time ranges, wait and try again."""
     run = MoveRun(steps, includes=span.touches)
     pause_seconds = 1
     waited_seconds = 0
@@ -199,7 +199,10 @@ def _move_due_units(
 
 
 def _run_steps(steps: Sequence[Task[..., Any]], group: MoveGroup) -> MoveGroup:
-    """Call the steps in turn. Submitting them from inside a task could exhaust the threads of the caller's runner."""
+    """Run the steps of a group of moves one after another, in the current thread.
+
+    Submitting them from inside a task could exhaust the threads of the caller's task runner.
+    """
     state: Any = steps[0](group, return_state=True)
     for step in steps[1:]:
         state = step(allow_failure(state), return_state=True)

@@ -43,12 +43,14 @@ def reconcile_unattended(now: datetime, owner: str) -> Reconciled | None:
 
 
 def reconcile_if_routine(stores: Stores, now: datetime, owner: str) -> Reconciled | None:
-    """Reconcile the stores after a failover if that loses and erases no rows; otherwise return None."""
+    """Correct Tiering's records after a failover, but only if that loses and erases no rows. Otherwise return None."""
     return recovery.reconcile_after_failover(stores, now, owner, erasure.api.reapply_erasures)
 
 
 def show_reconciled(result: Reconciled) -> None:
-    """Publish the losses, the repairs, and then how the stores had diverged."""
+    """Publish a table of the rows lost in a restore, the corrections made, and the signs of the restore that were
+    found.
+    """
     rows = [
         {"subject": item.unit or item.dataset, "rows lost": item.row_count, "detail": item.text}
         for item in result.losses

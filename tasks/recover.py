@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 def choose_destinations(
     incident: Incident, stores: Sequence[StoreName], into: dict[str, str], directory: str
 ) -> Destinations:
-    """Inspect the configured stores, and choose what to restore and where to. Changes nothing."""
+    """Inspect the configured databases and buckets, and choose which to restore and where. Nothing is changed."""
     return recovery.api.choose_destinations(incident, stores, into, Path(directory))
 
 
@@ -70,7 +70,7 @@ def begin_recovery(
 @task(name="recover source", task_run_name="restore {source}", **ONCE)
 @watch_progress()
 def recover_source(run: RecoveryRun, source: str) -> Recovered:
-    """Restore one source to its destination."""
+    """Restore one backed-up server or bucket to its destination."""
     recovered = run.restore(source)
     return failed_if(None if recovered.is_good else recovered.text, recovered)
 
@@ -78,7 +78,10 @@ def recover_source(run: RecoveryRun, source: str) -> Recovered:
 @task(name="finish recovery", task_run_name="reconcile", **ONCE)
 @watch_progress()
 def finish_recovery(run: RecoveryRun, at: datetime, approved_by: str) -> RecoveryOutcome:
-    """Reconcile and back up the stores. Skipped if they are not the configured ones, or are not all running yet."""
+    """After a restore, correct Tiering's records and take new backups.
+
+    The task is skipped if the data was not restored into the configured servers, or if they are not all running yet.
+    """
     outcome = recovery.api.finish_recovery(run, at, f"recover ({approved_by})", erasure.api.reapply_erasures)
     return outcome if outcome.reconciled else mark_skipped(" ".join(outcome.notes) or "nothing to reconcile", outcome)
 

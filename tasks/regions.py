@@ -1,4 +1,7 @@
-"""Prefect tasks for replication status, failover and its drill. With a single region they return None."""
+"""Prefect tasks that report replication status, fail over to another region, and test that failover.
+
+If only one region is configured, the tasks return None.
+"""
 
 from __future__ import annotations
 
@@ -74,10 +77,9 @@ def begin_switch(
 ) -> tuple[FailoverRun, tuple[tuple[str, ...], ...]]:
     """Check an approved failover plan again, and record the approval.
 
-    Return the started failover, and the stores to promote in each round.
-
-    A plan that was approved as a switchover is refused if it would now lose data. This task and the following ones run
-    without Prefect's server, whose database may be among those that are fenced.
+    Return the started failover, and the databases to promote in each round. A plan that was approved as a lossless
+    switchover is refused if it would now lose data. This task and the following ones run without Prefect's server,
+    because writes to Prefect's own database may be blocked too.
     """
     run = resources.enter_context(regions.open_approved_switch(load_settings(), plan, approved_by, owner, log.info))
     run.approve()
@@ -94,7 +96,9 @@ def fence(run: FailoverRun, region: str) -> None:
 @task(name="drain replication", task_run_name="let replicas catch up", **ONCE)
 @watch_progress()
 def drain(run: FailoverRun) -> tuple[str, ...]:
-    """Wait for the replicas to catch up, if the old primary is up. Return the stores to verify after the promotion."""
+    """Wait for the replicas to catch up, if the old primary is running. Return the databases to verify after the
+    promotion.
+    """
     run.drain()
     return run.stores_to_verify
 
@@ -102,7 +106,9 @@ def drain(run: FailoverRun) -> tuple[str, ...]:
 @task(name="promote store", task_run_name="promote {store}", **ONCE)
 @watch_progress()
 def promote(run: FailoverRun, store: str) -> str:
-    """Promote one store. If the cache cannot be promoted, the task fails with a warning as its result."""
+    """Promote the replica of one database or bucket. If Redis cannot be promoted, the task fails with a warning as its
+    result.
+    """
     warning = run.promote(store)
     return failed_if(warning, warning)
 
@@ -110,7 +116,7 @@ def promote(run: FailoverRun, store: str) -> str:
 @task(name="verify store", task_run_name="write to {store}", **ONCE)
 @watch_progress()
 def verify(run: FailoverRun, store: str) -> None:
-    """Check that a promoted store accepts writes."""
+    """Check that a promoted database or bucket accepts writes."""
     run.verify(store)
 
 
@@ -124,7 +130,9 @@ def announce(run: FailoverRun) -> Switch:
 @task(name="reconcile region", task_run_name="reconcile {done.to}", **ONCE)
 @watch_progress()
 def reconcile(done: Switch) -> Switch:
-    """Reconcile the new primary's stores. The task fails if that has to be done later."""
+    """Correct Tiering's records to match the data in the new primary region. The task fails if that must be done
+    later.
+    """
     settings = load_settings()
     reconciled = regions.reconcile_region(
         settings, regions.read_region_policy(settings.policies), done.to, done.approved_by, log.info
@@ -136,7 +144,7 @@ def reconcile(done: Switch) -> Switch:
 @task(name="open failover drill", task_run_name="choose region", **OPENING)
 @watch_progress()
 def open_drill(resources: ExitStack, now: datetime) -> FailoverDrill | None:
-    """Open a drill of the failover to the next region, if there is one."""
+    """Start a test of the failover to the standby region, or return None if there is no such region."""
     drill = resources.enter_context(regions.open_drill(load_settings(), now))
     return drill or mark_skipped("there is only one region", None)
 
@@ -151,7 +159,7 @@ def check_replicas(drill: FailoverDrill) -> StageOutcome:
 @task(name="check guard", task_run_name="check guard", **ONCE)
 @watch_progress()
 def check_guard(drill: FailoverDrill) -> StageOutcome:
-    """Check that the guard service would block the primary region's writes if that region were lost."""
+    """Check that the primary region would stop accepting writes if it were cut off from the other regions."""
     return stage_result(drill.check_guard())
 
 
@@ -186,5 +194,7 @@ def fail_over_to_clones(drill: FailoverDrill) -> StageOutcome:
 
 @task(name="measure failover", task_run_name="measure RTO and RPO", **ONCE)
 def measure_rto_rpo(drill: FailoverDrill) -> DrillReport:
-    """Build the report. The task fails if the drill has not passed."""
+    """Measure the failover's duration (RTO) and data loss (RPO), and build the report. The task fails if the test has
+    not passed.
+    """
     return failed_unless_passed(drill.report())

@@ -1,4 +1,6 @@
-"""Prefect tasks and the artifact for rehydration, which makes temporary warm copies of cold data for reading."""
+"""Prefect tasks for `tiering rehydrate`, which temporarily copies rows from S3 into the warm database for faster
+reads.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +23,17 @@ if TYPE_CHECKING:
 
 
 def expiry_of_copies(now: datetime, keep_for: str) -> datetime:
-    """Return when the copies expire. Raises if `keep_for` is not a duration."""
+    """Return the time at which temporary copies made now will be dropped. Raises an error if `keep_for` is not a
+    duration.
+    """
     return add_span(now, parse_span(keep_for))
 
 
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **EFFECT)
 def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
-    """Plan what to do for each unit in the range, and prepare the warm table."""
+    """Decide which time ranges between `begin` and `end` must be copied from S3, and prepare the warm table for
+    them.
+    """
     with open_task_stores() as stores:
         return maintenance.prepare_rehydration(stores, planning.require_dataset(stores, dataset), begin, end)
 
@@ -46,7 +52,7 @@ def rehydrate_unit(request: RequestedUnit, now: datetime, until: datetime, owner
 
 
 def show_rehydrated(dataset: str, units: Sequence[RehydrationResult]) -> None:
-    """Publish what was done for each unit."""
+    """Publish a table that shows, for each time range, whether a temporary copy was created, extended or requested."""
     rows = [
         {
             "unit": str(result.unit),

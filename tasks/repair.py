@@ -43,7 +43,7 @@ def put_rows_back(side_copy: repair.api.Repair, actor: str) -> RepairReport:
 
 
 def show_repair(report: RepairReport) -> None:
-    """Publish the counts of each table."""
+    """Publish a Prefect artifact with the repair's row counts for each table."""
     rows = [
         {"table": table.table, **plain(table.counts), "inserted": table.inserted, "replaced": table.replaced}
         for table in report.tables

@@ -69,7 +69,7 @@ def show_receipts(
     seconds: Mapping[str, float],
     space: SpaceUsage | None = None,
 ) -> None:
-    """Publish each unit's result, problems first, and the time spent in each step."""
+    """Publish a table with the result of each move, problems first, and the time spent in each step."""
     index = integrity.data_docs_url(load_settings())
     has_links = index and any(receipt.has_validation for receipt in receipts)
 
@@ -131,7 +131,7 @@ def show_quarantine(report: CheckpointReport) -> None:
 
 
 def show_swept(flow_name: str, results: Sequence[SweepResult], dry_run: bool) -> None:
-    """Publish what a sweep deleted, or would delete."""
+    """Publish a table of the old copies that the cleanup job deleted, or would delete in a dry run."""
     rows = [
         {"store": item.store, "location": item.location, "bytes": item.size_bytes, "why": item.reason}
         for item in results

@@ -45,14 +45,16 @@ def request_restores(
 
 @task(name="poll restores", **EFFECT)
 def poll_restores(now: datetime, owner: str) -> list[RestoreChange]:
-    """Poll each restore in progress once."""
+    """Check once whether the requested restores from S3 Deep Archive have finished, and return the changes."""
     with open_task_stores() as stores:
         lifecycle.install_schemas(stores)
         return lake.poll_restores(stores, now, owner)
 
 
 def report_changes(changes: Sequence[RestoreChange]) -> None:
-    """Emit an event per change, which automations can forward, and publish all changes."""
+    """Emit a Prefect event for each Deep Archive restore whose state has changed, and publish a table of the
+    changes.
+    """
     for change in changes:
         record = change.record
         payload = {"dataset": record.dataset, "unit": record.begin.isoformat(), "until": format_time_cell(record.until)}

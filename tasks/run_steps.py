@@ -1,4 +1,7 @@
-"""Run the library's `MoveRun` with a Prefect task for each step, and publish its artifacts."""
+"""Run the moves of a flow with one Prefect task per step, and publish their plans and results as artifacts.
+
+The library's `MoveRun` decides the order of the steps, and calls `TaskSteps` to carry them out.
+"""
 
 from __future__ import annotations
 
@@ -30,17 +33,18 @@ from .stages import Stage, after
 
 @dataclass
 class TaskSteps:
-    """Implements the library's `RunSteps` interface by running each step of a move run as a Prefect task.
+    """Runs each step of a flow's moves as a Prefect task. It implements the library's `RunSteps` interface.
 
     Attributes:
-        name: begins the keys of the artifacts.
-        now: the time to plan for.
-        moved_at: returns the time from which the undo window of a new move counts.
-        move_groups: runs the steps of the groups as tasks, like `RunSteps.move`.
-        lanes: returns how many groups `move_groups` runs in parallel.
-        wait_seconds: how long the run waited for a worker.
-        forces_search: find every due row of a table without a B-tree on its time, even if that takes a scan.
-        upstream: the stages that precede each dataset's first task in the graph.
+        name: The prefix for the keys of the artifacts.
+        now: The time at which the ages of rows are evaluated.
+        moved_at: A function that returns the time from which a new move's undo window is counted.
+        move_groups: A function that runs the five steps of each group of moves as tasks.
+        lanes: A function that returns how many groups are moved in parallel.
+        wait_seconds: How long the flow run waited for a worker.
+        forces_search: Whether to find every due row of a table without a B-tree on its time, even if that takes a full
+            scan.
+        upstream: The task runs that precede each dataset's first task in Prefect's graph.
     """
 
     name: str
@@ -94,11 +98,11 @@ class TaskSteps:
             self.move_groups(groups, on_end)
 
     def expire_tenants(self, dataset: str) -> TenantExpiry:
-        """Apply a dataset's `tenant_retention`."""
+        """Run the task that deletes the rows which are past their tenant's retention period."""
         return lifecycle.expire_tenants(dataset, self.now, self.moved_at(), self.owner, self.dry_run)
 
     def defer(self, plan: Plan) -> BudgetWait:
-        """Record that the plan's moves must wait for a later run, because they exceed the budgets."""
+        """Record that the planned moves must wait for a later run, because they exceed the disk or WAL budgets."""
         return lifecycle.defer_moves(plan)
 
     def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:

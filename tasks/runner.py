@@ -77,7 +77,10 @@ def _result_or_error(state: State[Any]) -> Any:
 
 
 def groups_at_once() -> int:
-    """Return how many groups the current run moves in parallel: TIERING_FAN_OUT, or one per thread of its cluster."""
+    """Return how many groups of moves the current flow run handles in parallel.
+
+    This is TIERING_FAN_OUT, or the number of threads if the run uses a Dask cluster.
+    """
     run = FlowRunContext.get()
     threads = run.task_runner.cluster_threads if run and isinstance(run.task_runner, ThreadsOrDask) else 0
     return max(load_settings().fan_out, threads)

@@ -18,14 +18,14 @@ from tiering.settings import load_settings
 @task(name="scale redis", **EFFECT)
 @watch_progress()
 def scale_redis(now: datetime) -> str:
-    """Take one autoscaling step and describe the decision."""
+    """Add or remove Redis masters if the load calls for it, and return a description of the decision."""
     return _autoscale(Scaled.REDIS, now, "redis_cluster", "node")
 
 
 @task(name="scale postgresql", **EFFECT)
 @watch_progress()
 def scale_postgresql(now: datetime) -> str:
-    """Take one autoscaling step and describe the decision."""
+    """Add or remove PostgreSQL read replicas if the load calls for it, and return a description of the decision."""
     return _autoscale(Scaled.POSTGRESQL, now, "postgresql_replicas", "replica")
 
 

@@ -1,4 +1,4 @@
-"""The Prefect task that checks and repairs the lake's files on S3 (the scrub), and its artifact."""
+"""The Prefect task that checks the Parquet files on S3 for damage and repairs them, and its artifact."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tiering.model.scrub import ScrubReport
 
 @task(name="scrub lake", **EFFECT)
 def scrub_lake(owner: str, dataset: str | None, budget_gib: float, dry_run: bool) -> ScrubReport:
-    """Check the lake's objects and repair them. The task fails if damage remains."""
+    """Check the Parquet files on S3 for damage, and repair the damaged ones. The task fails if any damage remains."""
     with open_task_stores() as stores:
         report = recovery.run_scrub(stores, owner, dataset=dataset, budget_gib=budget_gib, dry_run=dry_run)
     return failed_if(report.summary if report.unrepaired else None, report)

@@ -41,7 +41,7 @@ class Stage(Generic[T]):
 
     @property
     def state(self) -> State[T]:
-        """The final state."""
+        """The task run's final Prefect state."""
         if isinstance(self.task_run, State):
             return self.task_run
         self.task_run.wait()
@@ -71,12 +71,14 @@ class Stage(Generic[T]):
 
 @dataclass(frozen=True)
 class NextStage:
-    """Starts tasks that depend on exactly the `upstream` stages in Prefect's run graph."""
+    """Starts Prefect tasks that depend on exactly the task runs in `upstream`, so that the run graph shows the right
+    edges.
+    """
 
     upstream: tuple[Stage[Any], ...]
 
     def run(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
-        """Run a task in the flow's thread, and raise its exception."""
+        """Run a task in the flow's thread. If the task raises an exception, raise it in the flow."""
         stage = self.attempt(task, *args, **kwargs)
         join_stages(stage)
         return stage
@@ -86,7 +88,7 @@ class NextStage:
         return self._start(partial(task, return_state=True), args, kwargs)
 
     def submit(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
-        """Start a task in the flow's task runner. `join_stages` waits for it."""
+        """Start a task in the background, in the flow's task runner. Call `join_stages` to wait for it."""
         return self._start(task.submit, args, kwargs)
 
     def _start(self, start: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Stage[Any]:
@@ -102,7 +104,7 @@ def _without_result(task_run: State[T] | PrefectFuture[T]) -> object:
 
 
 def after(*upstream: Stage[Any]) -> NextStage:
-    """Return a `NextStage` that starts tasks after the given stages, even if those stages reported problems."""
+    """Return an object that starts tasks after the given task runs, even if those reported problems."""
     return NextStage(upstream)
 
 
@@ -117,7 +119,7 @@ def attempt_stage(task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[
 
 
 def join_stages(*stages: Stage[Any]) -> None:
-    """Wait for the stages, and raise the first exception."""
+    """Wait for the given task runs to end, and raise the first exception among them."""
     # All must end first, or the flow would close an operation that some still use.
     states = [stage.state for stage in stages]
     for state in states:
@@ -132,10 +134,10 @@ def stages_of(task_runs: Iterable[State[T] | PrefectFuture[T]]) -> list[Stage[T]
 
 
 def results_of(stages: Iterable[Stage[T]]) -> list[T]:
-    """Wait for the stages, and return the results of those that have completed."""
+    """Wait for the given task runs, and return the results of those that completed."""
     return [stage.result for stage in stages if stage.problem is None]
 
 
 def problems_of(stages: Mapping[str, Stage[Any]]) -> dict[str, str]:
-    """Wait for the stages, and return the problem of each stage that did not complete, under the same key."""
+    """Wait for the given task runs, and return why each unsuccessful one failed, under the same key."""
     return {subject: stage.problem for subject, stage in stages.items() if stage.problem is not None}

@@ -1,4 +1,4 @@
-"""Open the stores in the process that runs a task, so that no connection crosses a task boundary.
+"""Open the databases and buckets inside the process that runs a task, so that no connection is passed between tasks.
 
 Tasks call the library through its packages' lazy exports, which import a module on first use. Importing the whole
 library would delay each run by seconds.
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 @contextmanager
 def open_task_stores() -> Iterator[Stores]:
-    """Open the configured databases and buckets, while the run's watchdog checks that the block makes progress."""
+    """Open the configured databases and buckets for a task. The task is stopped if it makes no progress within the
+    block.
+    """
     with watch_progress(), context.open_current_stores() as stores:
         yield stores

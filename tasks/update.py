@@ -54,7 +54,10 @@ def update_rows(
 
 
 def show_updated(result: Deleted, dry_run: bool) -> str:
-    """Publish the counts, and return a summary. Values are left out, because an erasure cannot reach an artifact."""
+    """Publish the number of updated rows in each time range, and return a summary.
+
+    Row values are left out, because an erasure of personal data could not remove them from Prefect.
+    """
     rows = [{"unit": unit.unit, "tier": str(unit.tier), "rows": unit.row_count} for unit in result.units]
     text = f"{plural(result.row_count, 'row')} {'would be updated' if dry_run else 'updated'}"
     if result.number:

@@ -31,7 +31,7 @@ def market_closed_reason(market: str, now: datetime) -> str:
 
 @task(name="predict keys", **PLAN)
 def predict_keys(now: datetime) -> tuple[KeyPrediction, ...]:
-    """Predict the next reads with the deployed model; empty if there is none."""
+    """Predict which cache keys will be read next, using the trained model. Return nothing if there is no model."""
     with open_task_stores() as stores:
         return access.predict_reads(stores, now)
 
@@ -56,7 +56,7 @@ def warm_market(
 
 
 def show_warmed(result: WarmingResult) -> None:
-    """Publish what failed, what was loaded, best first, and what did not fit; each with its reason."""
+    """Publish which cache keys failed to load, which were loaded, and which did not fit, each with the reason."""
     rows = [
         {
             "key": choice.candidate.label,

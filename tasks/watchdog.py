@@ -87,7 +87,7 @@ def _exit_in_context(context: Context, error: NoProgress, task_runs: Mapping[str
 
 
 def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
-    """Fail the run and exit. The stores treat that like any killed run."""
+    """Mark the hung flow run as failed and exit the process. Its work is resumed later, as after any crash."""
     find_descendants = embedded.find_descendants  # imported now, so that the kills follow the new state at once
     state = functools.partial(Failed, message=f"NoProgress: {error}")
     try:
