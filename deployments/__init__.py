@@ -1,10 +1,12 @@
 """Derive Prefect deployments from the policy file, and deploy Tiering's flows to a Prefect server.
 
-The package also contains the shipped policy file, schemas and data quality suites.
+The package also contains the default policy file, table schemas and data quality suites.
 
-Read `apply` first. It deploys to a Prefect server: `changes` plans that, and `ownership` says what is ours there.
-`runtime` has the processes that run the flows. `bringup`, `engine`, `resident` and `worker` are only its `python -m`
-entry points. Manifests and work pools contain these names, and processes are recognised by them.
+Read apply.py first, which deploys to a Prefect server. changes.py plans the changes, and ownership.py decides which
+objects on the server belong to Tiering. runtime/ has the processes that run the flows.
+
+The modules `bringup`, `engine`, `resident` and `worker` are only `python -m` entry points. Kubernetes manifests and
+work pools contain these names, and running processes are recognized by them.
 """
 
 import pkgutil

@@ -61,16 +61,16 @@ def deploy(
     forward: bool = False,
     reset: Sequence[str] = (),
 ) -> DeployResult:
-    """Deploy the project in the working directory to a server that has passed its `check`.
+    """Deploy the project in the working directory to a Prefect server, and return what was changed.
 
     Args:
-        pool: default: TIERING_PREFECT_POOL, or else `choose_pool`.
-        take_over: replace the deployments of an installation in another directory or with another lake.
-        forward: pass the exported settings on to the runs, whose workers have an environment of their own.
-        reset: names or patterns of the deployments whose parameters and schedules return to the policy's.
+        pool: The work pool. The default is TIERING_PREFECT_POOL, or else the pool of the last deploy.
+        take_over: Whether to replace the deployments of another Tiering installation on that server.
+        forward: Whether to pass the exported settings on to flow runs, whose workers have an environment of their own.
+        reset: Names or patterns of the deployments whose edits in the Prefect UI are discarded.
 
     Raises:
-        AlreadyExists: as `DeployPlan.require_deployable`; nothing has been changed.
+        AlreadyExists: A name is taken by another project or installation. Nothing has been changed.
     """
     zoneinfo.reset_tzpath(())  # as in `runtime.prefect_settings.SERVER_TUNING`
     project = Path.cwd()
@@ -182,10 +182,10 @@ def deploy_with_prefect(plan: DeployPlan) -> None:
 
 
 def resolve_names(entry: Entry, server: PrefectServer) -> Entry:
-    """Fill in the templates in an entry's name, entrypoint and pool, which must be known before anything is changed.
+    """Evaluate the templates in a deployment's name, entrypoint and work pool, which must be known before deploying.
 
     Raises:
-        SettingsError: one of them refers to a variable that is not set, or a schedule is malformed.
+        SettingsError: A template refers to a variable that is not set, or a schedule is malformed.
     """
 
     def value_of(match: re.Match[str]) -> str:
@@ -233,7 +233,7 @@ def exported_settings(lines: dict[str, str], exported: dict[str, str]) -> tuple[
 
 
 def lake_of(settings: dict[str, str]) -> str:
-    """Return the lake's `host/bucket`, which distinguishes installations that run in containers.
+    """Return `host/bucket` of the S3 bucket for Parquet files, which tells apart installations that run in containers.
 
     Return "" for a local endpoint, whose port may change.
     """
@@ -248,7 +248,7 @@ def former_limits() -> list[str]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Apply everything, and print the number of changed deployments as the last line."""
+    """Deploy the work pool, deployments and automations. Print the number of changed deployments as the last line."""
     parser = argparse.ArgumentParser(prog="python -m deployments.apply", description=__doc__)
     parser.add_argument("project", type=Path)
     parser.add_argument("--pool", help="the work pool; default: TIERING_PREFECT_POOL, or the one last used")

@@ -67,11 +67,7 @@ class ServerChange:
 
 @cache
 def load_flow(entrypoint: str) -> Flow[..., Any]:
-    """Import a deployment's flow.
-
-    Raises:
-        SettingsError: that is not possible.
-    """
+    """Import and return the flow at a deployment's entrypoint. Raises SettingsError if it cannot be imported."""
     try:
         return load_flow_from_entrypoint(entrypoint)
     except Exception as exc:  # the module may be a user's, and raise anything
@@ -87,7 +83,7 @@ def deployment_name_of(entry: Entry) -> str:
 
 @cache
 def shipped_slugs() -> dict[str, list[str]]:
-    """Return the schedule slugs in the shipped prefect.yaml, by deployment key (see `key_of`).
+    """Return the schedule slugs of each deployment in the prefect.yaml that Tiering ships.
 
     Deployments that only earlier releases shipped are included, with no slugs.
     """
@@ -100,7 +96,7 @@ def shipped_slugs() -> dict[str, list[str]]:
 
 @cache
 def released_checksums() -> dict[str, list[str]]:
-    """Return each deployment's checksums from every prefect.yaml shipped so far, by deployment key."""
+    """Return, for each deployment, the checksums of its definition in every released prefect.yaml."""
     releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
     by_key: dict[str, list[str]] = {}
     for release in (*releases.values(), shipped.get(CHECKSUMS) or {}):
@@ -139,13 +135,13 @@ class ServerSurvey:
 
 @dataclass
 class DeployPlan:
-    """Computes the changes that bring a Prefect server in line with a project's deployment definitions.
+    """Computes the changes that make a Prefect server match a project's deployment definitions.
 
     Attributes:
-        document: in the format of prefect.yaml.
-        variables: environment variables to pass to every run.
-        policies: what the forms of our flows offer.
-        reset: patterns of the deployments whose edits in Prefect are discarded.
+        document: The wanted deployments, in the format of prefect.yaml.
+        variables: Environment variables to pass to every flow run.
+        policies: The policy file, whose datasets are offered as choices in the flows' parameter forms.
+        reset: Patterns of the deployments whose edits in the Prefect UI are discarded.
     """
 
     found: ServerSurvey
@@ -181,7 +177,9 @@ class DeployPlan:
 
     @cached_property
     def merged(self) -> dict[str, MergedDeployment]:
-        """The parameters and schedules to apply to each wanted deployment, and the edits that are kept."""
+        """The parameters and schedules to apply to each deployment, after merging in the edits that users made in
+        Prefect.
+        """
         return {name: self._merge(name, entry) for name, entry in self.entries.items()}
 
     def _merge(self, name: str, entry: Entry) -> MergedDeployment:
@@ -258,7 +256,8 @@ class DeployPlan:
         return pool
 
     def our_schedules(self, name: str) -> dict[str, bool]:
-        """Return the slugs of the schedules that Tiering manages in a deployment, like `ownership.our_schedules`.
+        """Return the slugs of the schedules that Tiering manages in a deployment, and whether each was defined as
+        active.
 
         Schedules that a user has edited are excluded, because Tiering no longer changes them.
         """
@@ -416,7 +415,9 @@ class DeployPlan:
         ]
 
     def kept_pauses_and_additions(self) -> list[ServerChange]:
-        """List what somebody has paused or added in our deployments."""
+        """List the deployments and schedules that users have paused or added in Prefect, which a deploy leaves as they
+        are.
+        """
         changes = []
         for name, merged in self.merged.items():
             if deployment := self.our_deployments.get(name):

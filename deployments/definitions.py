@@ -40,7 +40,9 @@ def is_plain_document(document: Entry) -> bool:
 
 
 def hide_blocks(entry: Entry) -> Entry:
-    """Disguise the references to blocks in job variables: `prefect deploy` would store their values."""
+    """Disguise references to Prefect blocks in job variables, because `prefect deploy` would store their secret
+    values.
+    """
     pool = entry.get("work_pool") or {}
     text = json.dumps(pool.get("job_variables") or {}, default=str)
     variables = json.loads(BLOCK.sub(lambda match: f"<<{match[0][2:-2]}>>", text))
@@ -48,7 +50,7 @@ def hide_blocks(entry: Entry) -> Entry:
 
 
 def reveal_blocks(variables: Entry) -> Entry:
-    """Undo `hide_blocks` in a deployment's job variables."""
+    """Restore the references to Prefect blocks that were disguised in a deployment's job variables."""
     return dict(json.loads(re.sub(r"<<(\s*prefect\.blocks\.[^<>]*)>>", r"{{\1}}", json.dumps(variables))))
 
 
@@ -128,7 +130,9 @@ def _is_same_schedule(remote: Entry, schedule: Entry) -> bool:
 
 
 def outdated_schedules(deployment: Entry, specs: list[Entry], our_slugs: dict[str, bool]) -> list[Entry]:
-    """List the schedules that we created and no longer want. Those that somebody else added are not among them."""
+    """List the schedules that Tiering created earlier and no longer defines. Schedules added by users are not
+    included.
+    """
     outdated_slugs = our_slugs.keys() - {item["slug"] for item in specs}
     return [remote for remote in deployment["schedules"] if remote["slug"] in outdated_slugs]
 

@@ -47,7 +47,7 @@ FIRST_DEPLOYMENTS = (
 """Name prefixes of the deployments that are tagged with `START_TAG`."""
 PREFECT_VERSION = "3.9.9"
 VARIABLES = {MONGODB: "TIERING_HOT_MONGO_URL", REDIS: "TIERING_REDIS_URL", BACKUP_KEY: "TIERING_BACKUP_KEY"}
-"""What a deployment can need → the setting that provides it."""
+"""Maps each resource that a deployment may need to the setting that configures it."""
 
 ENVIRONMENT = {
     "PREFECT_LOGGING_EXTRA_LOGGERS": "tiering",  # include the library's log lines in the run's log
@@ -55,20 +55,21 @@ ENVIRONMENT = {
     "ARROW_DEFAULT_MEMORY_POOL": "system",  # Arrow's own pool retains 30 MB per run
 }
 ONE_AT_A_TIME = {"limit": 1, "collision_strategy": "ENQUEUE"}
-"""A second run of a deployment waits for the first, and then skips what is already done."""
+"""The concurrency limit that makes a second run of a deployment wait for the first."""
 
 NAMED_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
 class DerivedDeployments:
-    """What to deploy, and why it differs from the policy.
+    """The Prefect deployments to create, and why they differ from what the policy file alone would give.
 
     Attributes:
-        document: in the format of prefect.yaml.
-        checksums: of the deployments before the user's edits.
-        edited: `key_of` a deployment → the keys that the user's file sets; empty for one that it adds.
-        notes: a line for each kind of edit, and for each reason why something is not deployed.
+        document: The deployments, in the format of prefect.yaml.
+        checksums: The checksums of the deployments before the user's edits.
+        edited: For each deployment, the keys that the user's prefect.yaml overrides. Empty for a deployment that it
+            adds.
+        notes: A message for each kind of edit, and for each reason why something is not deployed.
     """
 
     document: Entry
@@ -188,7 +189,9 @@ def _disabled_server_urls() -> set[str]:
 
 
 def _describe_entry(deployment: Deployment, pool: str) -> Entry:
-    """Write an entry of prefect.yaml. Its schedules have no `active`, which would undo a pause made in the UI."""
+    """Convert a deployment to an entry of prefect.yaml. Schedules omit `active`, which would undo a pause made in the
+    UI.
+    """
 
     def describe_schedule(schedule: Schedule) -> Entry:
         parameters = {"parameters": dict(schedule.parameters)} if schedule.parameters else {}

@@ -68,7 +68,7 @@ def full_name(key: str) -> str:
 
 
 def checksums_of(entries: Mapping[str, Entry]) -> dict[str, str]:
-    """Compute the checksums that a file of these deployments ends with."""
+    """Compute the checksums that are appended to a generated prefect.yaml, so that later edits can be detected."""
     checksums = {}
     for name, entry in entries.items():
         checksums[name] = " ".join(checksum_of(entry.get(key)) for key in KEYS)
@@ -114,7 +114,7 @@ def apply_edits(entries: Mapping[str, Entry], edits: FileEdits) -> dict[str, Ent
 
 
 def _import_path(entry: Entry) -> str:
-    """Write `flows/sweep.py:sweep` as `flows.sweep.sweep`."""
+    """Convert an entrypoint such as `flows/sweep.py:sweep` to its import path, `flows.sweep.sweep`."""
     return str(entry["entrypoint"]).removeprefix("./").replace(".py:", ".").replace(":", ".").replace("/", ".")
 
 

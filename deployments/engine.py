@@ -1,4 +1,4 @@
-"""`python -m deployments.engine`: the work pool's command."""
+"""The entry point `python -m deployments.engine`, which a Prefect worker runs to execute one flow run."""
 
 from deployments.runtime.engine import main
 

@@ -16,10 +16,12 @@ from tiering.policy.parameters import accepted_values, offered_values
 
 
 def describe_form(flow: Flow[..., Any], parameters: Entry, policies: Policies | None) -> Entry:
-    """Return a deployment's parameter schema. Without `policies`, it is the one that Prefect derives.
+    """Return the JSON schema for a deployment's parameter form. With `policies`, datasets and classes are offered as
+    choices.
 
-    The schema is not enforced while a value that a person has set breaks it, such as a dataset that the policy has
-    lost. Prefect would refuse the deployment, and dropping the value would widen its runs. They fail instead.
+    If a user has set a value that breaks the schema, such as a dataset that no longer exists, the schema is not
+    enforced. Prefect would otherwise refuse the deployment, and dropping the value would make its runs cover more data.
+    The runs fail instead.
     """
     schema = parameter_schema(flow).model_dump(mode="json", exclude_unset=True)
     fields = schema.get("properties", {})

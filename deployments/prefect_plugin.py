@@ -12,5 +12,7 @@ from tiering.config.proxies import exempt_own_servers
 
 @register_hook
 def setup_environment(*, ctx: HookContext) -> None:
-    """Exempt the server from the proxy. Prefect calls this while it is imported, if PREFECT_PLUGINS_ENABLED is set."""
+    """Exempt the local Prefect server from the HTTP proxy. Prefect calls this on import, if PREFECT_PLUGINS_ENABLED is
+    set.
+    """
     exempt_own_servers(ctx.api_url or "")

@@ -1,4 +1,6 @@
-"""`python -m deployments.resident`: the fork server."""
+"""The entry point `python -m deployments.resident`. It starts the process that preloads the code and forks each flow
+run.
+"""
 
 from deployments.runtime.resident import main
 

@@ -1,4 +1,4 @@
-"""`python -m deployments.worker`: a container's worker with its fork server."""
+"""The entry point `python -m deployments.worker`, which runs a Prefect worker in a container."""
 
 from deployments.runtime.worker import main
 

@@ -1,1 +1,1 @@
-"""The demo. Read `story` first; `tour` has the scenes of the default demo, and `full` those of the long one."""
+"""The demo that `make demo` runs. story.py starts its servers, tour.py is the short demo, and full.py the long one."""

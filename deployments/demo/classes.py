@@ -1,4 +1,4 @@
-"""The full demo beyond market data: documents, user activity, the audit log, files, and one erasure."""
+"""The steps of the full demo for news, user activity, the audit log and files, and for erasing one user's data."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def insert_invalid_news(stores: Stores, unit: Unit) -> None:
 
 
 def insert_late_news(stores: Stores, unit: Unit) -> None:
-    """Insert a late article into the hot collection, dated on a day that has already been moved to the lake."""
+    """Insert an article into the hot collection, dated on a day whose other articles have already been moved to S3."""
     article = {"title": "迟到的消息", "symbol": "S00000", "sentiment_score": 0.5, "source": "late"}
     _insert_document(stores, unit, article, b"late")
 
@@ -56,7 +56,7 @@ def query_cold_news(stores: Stores) -> str:
 
 
 def require_lock(stores: Stores) -> str:
-    """Check that the audit log's objects in the lake are under object lock."""
+    """Check that the audit log's Parquet files on S3 are protected by S3 Object Lock."""
     cold = [record for record in stores.ledger.units(AUDIT) if record.tier is Tier.COLD]
     until = [stores.objects.locked_until(stores.key(record.location)) for record in cold]
     if not until or None in until:
@@ -66,7 +66,7 @@ def require_lock(stores: Stores) -> str:
 
 
 def require_storage_classes(stores: Stores, expected: Counter[StorageClass]) -> str:
-    """Check with the object store that every chart is in the storage class for its unit's age."""
+    """Check that every chart image is in the S3 storage class that the policy prescribes for its age."""
     dataset = lifecycle.require_dataset(stores, CHARTS)
     by_ledger: Counter[StorageClass] = Counter()
     residences, _ = lifecycle.survey_dataset(stores, dataset)
@@ -81,7 +81,7 @@ def require_storage_classes(stores: Stores, expected: Counter[StorageClass]) -> 
 
 
 def show_tiers(stores: Stores) -> None:
-    """Print each data class's units by tier, and the rows that have left the hot tier."""
+    """Print, for each data class, how many time ranges are in each tier and how many rows have left the hot tier."""
     lines = []
     for policy in stores.policies.classes:
         residences = [

@@ -1,4 +1,4 @@
-"""The demo's changes to the tables, and its checks on them; `classes` covers the other data classes."""
+"""The demo's changes to the market data tables, and its checks of the results. classes.py covers the other data."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class RowInventory:
 
 
 def install(stores: Stores, now: datetime) -> None:
-    """Do what `tiering install` does."""
+    """Create the tables and Tiering's metadata, as `tiering install` does."""
     install_tables(stores)
     for dataset in select_datasets(stores.policies):
         install_dataset(stores, dataset)
@@ -47,7 +47,7 @@ def install(stores: Stores, now: datetime) -> None:
 
 
 def seed(stores: Stores, now: datetime) -> list[SeedResult]:
-    """Do what `tiering seed --class …` does for each class."""
+    """Fill every data class with generated sample data, as `tiering seed` does."""
     return [
         seeded
         for policy in stores.policies.classes
@@ -107,7 +107,9 @@ def take_inventory(stores: Stores) -> RowInventory:
 
 
 def require_quarantined(stores: Stores, expected: Mapping[Unit, str]) -> None:
-    """Check that exactly these units are in quarantine, each for the rule that it violates."""
+    """Check that exactly the expected time ranges failed their data quality checks, each because of the expected
+    rule.
+    """
     reasons = {
         r.unit.name: r.quarantine
         for d in select_datasets(stores.policies)
@@ -124,7 +126,7 @@ def require_quarantined(stores: Stores, expected: Mapping[Unit, str]) -> None:
 
 
 def require_held(stores: Stores, unit: Unit, now: datetime) -> None:
-    """Check that the held unit was kept because of its hold, and that other units have expired."""
+    """Check that the time range under a legal hold was kept, and that other old time ranges have expired."""
     record = stores.ledger.unit(unit.dataset, unit.begin)
     if record is None or record.tier is Tier.EXPIRED:
         raise DemoFailed(f"{unit.name} expired under a legal hold")
@@ -137,7 +139,7 @@ def require_held(stores: Stores, unit: Unit, now: datetime) -> None:
 
 
 def require_merged(stores: Stores, units: Sequence[Unit]) -> None:
-    """Check that each time range with late rows was rewritten once, so that it is now at generation 2."""
+    """Check that each moved time range that received new rows was rewritten exactly once to include them."""
     for unit in units:
         record = stores.ledger.unit(unit.dataset, unit.begin)
         if record is None or record.unit.generation != 2:
@@ -154,19 +156,20 @@ def require_no_moves_due(stores: Stores, now: datetime) -> None:
 
 
 def require_cold(stores: Stores, dataset: str, last: date) -> None:
-    """Check that all units of a dataset up to a day are in the cold tier."""
+    """Check that all time ranges of a dataset, up to the day `last`, are in the cold tier."""
     tiers = {record.tier for record in stores.ledger.units(dataset) if record.unit.begin.date() <= last}
     if tiers != {Tier.COLD}:
         raise DemoFailed(f"{dataset} is in {', '.join(sorted(tiers)) or 'the hot tier'}, not only in the cold tier")
 
 
 def require_nothing_lost(stores: Stores, before: RowInventory, expected: RowInventory) -> tuple[int, int]:
-    """Check that every row is still present, once and unchanged, unless the ledger has its unit as expired.
+    """Check that every row is still present, exactly once and unchanged, unless its time range has expired.
 
-    `before` was taken before any move; `expected` before the second round of moves, with the late rows.
+    `before` describes the rows before any move. `expected` describes them after the demo added rows to moved time
+    ranges.
 
     Returns:
-        The numbers of present and of expired rows.
+        The number of rows that are present, and the number that have expired.
     """
     after = take_inventory(stores)
     ranges = {}
@@ -211,7 +214,7 @@ def require_clean_fsck(stores: Stores, now: datetime) -> str:
 
 
 def database_time(stores: Stores) -> datetime:
-    """Read the clock that timestamps the ledger's rows."""
+    """Return the current time by the clock of the database that records the moves."""
     with stores.warm.transaction("read", "the ledger") as connection:
         return server_time(connection)
 
@@ -223,13 +226,13 @@ def read_progress(stores: Stores) -> object:
 
 
 def receipts_since(stores: Stores, mark: datetime) -> list[Receipt]:
-    """List the receipts of the moves committed since `mark`."""
+    """List the results of the moves that were committed since the time `mark`."""
     with stores.warm.transaction("read", "the ledger") as connection:
         move_ids = list_committed_since(connection, mark)
     return [lifecycle.read_receipt(stores, move_id) for move_id in move_ids]
 
 
 def swept_since(stores: Stores, mark: datetime) -> tuple[int, int]:
-    """Count the copies destroyed since `mark`, and their bytes."""
+    """Return the number and total size of the old copies that the cleanup job has deleted since the time `mark`."""
     with stores.warm.transaction("read", "the ledger") as connection:
         return sum_swept_since(connection, mark)

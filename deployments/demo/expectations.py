@@ -33,7 +33,9 @@ RELEASED = (
     [("compress", MARKET), ("expire", MARKET)],
     [("archive", "all")],
 )
-"""The waves that run after the late rows are inserted, the quarantine is released and the hold is lifted."""
+"""The deployments that the demo runs after it has added rows, released the failed time ranges and lifted the legal
+hold.
+"""
 
 BARS = "market_bars"
 NEWS = "news"
@@ -43,20 +45,20 @@ CHARTS = "chart_images"
 
 
 class Impossible(DemoFailed):
-    """The seeded history has no unit or user that a scene needs."""
+    """Raised if the generated sample data has no time range or user that suits a step of the demo."""
 
 
 @dataclass(frozen=True, slots=True)
 class DemoExpectations:
-    """The units and the user that the scenes use, and the expected results.
+    """The time ranges and the user that the full demo works with, and the results that it expects.
 
     Attributes:
-        bad_bars, bad_news: units that get an invalid row; both are due for the warm tier and no further.
-        held: one of several units that are past their retention.
-        late: units that get late rows: compressed warm bars, cold bars and cold news.
-        person: the user to erase, who has posts and rows under the audit log's object lock.
-        places: the datasets that contain this user.
-        charts: the final number of charts in each storage class.
+        bad_bars, bad_news: Time ranges that get an invalid row. Both are due for the warm tier, and no further.
+        held: The time range that gets a legal hold. It is one of several that are past their retention.
+        late: Time ranges that get new rows after they were moved: compressed warm bars, cold bars and cold news.
+        person: The user to erase, who has posts, and rows in the audit log that are under S3 Object Lock.
+        places: The datasets that contain this user.
+        charts: The final number of charts in each S3 storage class.
     """
 
     bad_bars: Unit
@@ -69,7 +71,10 @@ class DemoExpectations:
 
 
 def sample_data_of(data_class: str) -> seed.TradingSampleData:
-    """Return the sample data for a data class. Only market data needs more than one time range per age range."""
+    """Return the parameters for generating a data class's sample data.
+
+    Only market data needs more than one time range of each age.
+    """
     return seed.TradingSampleData(seed.SeedScale(SYMBOLS, DAYS if data_class == "market_data" else 1, seed=SEED))
 
 
@@ -96,7 +101,7 @@ def compute_expectations(policies: Policies, now: datetime) -> DemoExpectations:
 
 
 def tier_by_age(dataset: Dataset, unit: Unit, now: datetime) -> Tier:
-    """Return the tier that a unit belongs in by its age."""
+    """Return the storage tier in which a time range should be, according to its age."""
     policy = dataset.policy
     ages = ((Tier.EXPIRED, policy.retention), (Tier.COLD, policy.warm_to_cold), (Tier.WARM, policy.hot_to_warm))
     return next((tier for tier, age in ages if age and unit.end <= subtract_span(now, age)), Tier.HOT)

@@ -22,10 +22,8 @@ LATE_ROWS = 25
 
 
 def play(demo: Demo) -> None:
-    """Run the scenes, and print what moved.
-
-    Raises:
-        DemoFailed: a result differs from what was expected.
+    """Run the steps of the full demo, and print a summary of what was moved. Raises DemoFailed on an unexpected
+    result.
     """
     expected = compute_expectations(demo.stores.policies, demo.now)
     report = DemoReport()

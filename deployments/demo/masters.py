@@ -28,7 +28,9 @@ class SessionApplication:
         self.written: dict[str, int] = {}
 
     def update_sessions(self) -> None:
-        """Work until `stopping` is set. A failed call or a wrong value raises at once."""
+        """Read and update sessions until `stopping` is set. A failed call or a wrong value raises an exception at
+        once.
+        """
         for number in itertools.count():
             user = f"demo-{number % USERS}"
             self.check(user)

@@ -1,4 +1,4 @@
-"""Backups, point-in-time recovery and drill evidence, as the demos use them."""
+"""The demo's steps for backups, point-in-time recovery and the disaster recovery test."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def open_restored_database(catalogue: Catalogue, settings: Settings, target: dat
 
 
 def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]:
-    """Verify the signed report of the drill; print and return what it measured for each component."""
+    """Verify the signed report of the disaster recovery test. Print and return what it measured for each component."""
     reports = read_evidence_history(catalogue.vault, [signer.public_key for signer in signers_of(settings)])
     if not reports or not all(document["passed"] for _, document in reports):
         raise DemoFailed("the backup bucket has no signed report of a drill that passed")
@@ -91,7 +91,7 @@ class ArchivingPlatform:
             raise DemoFailed(f"WAL archiving has stalled, {cause}: {self.receiver.progress}")
 
     def await_heartbeats(self, count: int) -> None:
-        """Wait until every store has acknowledged this many further heartbeats."""
+        """Wait until `count` further heartbeat rows have been written to every database."""
         target_seq = (self.heart.last.seq if self.heart.last else 0) + count
         lanes = [lane for lane in self.heart.lanes if lane.ledger.every.total_seconds() <= 1]
         progress = WaitProgress(list, lambda: [lane.acknowledged for lane in lanes])

@@ -52,7 +52,7 @@ class OrderApplication:
             client.close()
 
     def write_orders(self) -> None:
-        """Write one order after another to every store, until a write fails."""
+        """Write numbered orders to every database and bucket of the region, until a write fails."""
         with suppress(TieringError), closing(self):
             with self._database.transaction("create", "orders") as connection:
                 execute(connection, "CREATE TABLE public.orders (n int)")
@@ -71,7 +71,9 @@ class OrderApplication:
         self.taken[REDIS][number] = datetime.now(UTC)
 
     def missing_from(self, source: OrderApplication) -> dict[str, set[int]]:
-        """Return, by store, the orders that another region has acknowledged and that are missing here."""
+        """Return, for each database and bucket, the orders that the other region had confirmed but that are missing
+        here.
+        """
         with closing(self):
             with self._database.transaction("read", "orders", read_only=True) as connection:
                 rows = {number for (number,) in fetch(connection, "SELECT n FROM public.orders")}
@@ -149,7 +151,7 @@ def _count_surviving_orders(orders: OrderApplication, survivor: OrderApplication
 
 
 def _await_replicas(settings: Settings, policy: RegionPolicy, region: str) -> None:
-    """Wait until a region has a replica of every store that could take over."""
+    """Wait until a region has a replica of every database and bucket, and could take over."""
 
     def blockers() -> list[tuple[str, str]]:
         copies = [copy for copy in collect_status(settings, policy).of(region).copies if copy.store in STORES]

@@ -19,7 +19,7 @@ class DemoFailed(Exception):
 
 @dataclass
 class TransitionTotals:
-    """The sums over all runs of one transition."""
+    """The total rows, bytes and seconds of all moves of one kind, such as hot-to-warm."""
 
     units: int = 0
     rows: int = 0
@@ -34,7 +34,7 @@ class TransitionTotals:
 
 @dataclass
 class DemoReport:
-    """Sums up receipts by transition, and run times by flow."""
+    """Collects the figures for the demo's summary table: totals for each kind of move, and run times for each flow."""
 
     totals: defaultdict[str, TransitionTotals] = field(default_factory=lambda: defaultdict(TransitionTotals))
 
@@ -57,7 +57,7 @@ class DemoReport:
             total.checkpoints += receipt.checkpoints_passed
 
     def add_sweep(self, copies: int, size_bytes: int, data_s: float) -> None:
-        """Add the copies that the sweep destroyed."""
+        """Add the old copies that the cleanup job deleted to the summary."""
         total = self.totals["sweep"]
         total.units += copies
         total.bytes_before += size_bytes

@@ -1,4 +1,4 @@
-"""What both demos share: starting the platform in `build/demo`, and stopping it however the demo ends."""
+"""Start the servers for either demo in `build/demo`, run the demo, and stop the servers however it ends."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def _complete_platform(demo_dir: Path) -> None:
 
 
 def _has_worker(demo_dir: Path) -> bool:
-    """Return whether the platform has started: its worker starts last."""
+    """Return whether the demo's Prefect worker is running. It starts last, so everything else is then running too."""
     return (demo_dir / "stack").exists() and is_running(Stack(demo_dir / "stack").state.process(bringup.WORKER))
 
 

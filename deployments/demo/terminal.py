@@ -28,7 +28,7 @@ def say(*lines: str) -> None:
 
 
 def progress(name: str, text: str) -> None:
-    """Print what a server, an installation or a flow run is doing; a `Report` callback of the stack."""
+    """Print a progress message from a server, an installation or a flow run."""
     _print_wrapped(f"{name}: {text}", INDENT, "dim")
 
 

@@ -44,11 +44,7 @@ DEPLOYMENTS = (
 
 
 def play(demo: Demo) -> None:
-    """Run the scenes.
-
-    Raises:
-        DemoFailed: a result differs from what was expected.
-    """
+    """Run the steps of the short demo. Raises DemoFailed on an unexpected result."""
     source = bars.read(bars.SP500)
     _move_through_tiers(demo, source)
     _query_all_tiers(demo, source)

@@ -8,7 +8,7 @@ A container's entry point imports this module, so it imports nothing.
 
 QUEUE = "backups"
 FLOWS = "flows.backup."
-"""What the entrypoints of the deployments in the queue start with."""
+"""The entrypoint prefixes of the flows that run in the backup queue."""
 
 WORKER_OPTIONS = ("--type", "process", "--work-queue", QUEUE, "--limit", "1")
 WORKER_VARIABLES = {"PREFECT_WORKER_QUERY_SECONDS": "20"}  # it is rarely needed, and every poll costs the server CPU

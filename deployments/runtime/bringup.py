@@ -1,4 +1,4 @@
-"""`tiering up` and `tiering down`: the stack, the Prefect server, the deployments, the fork server and the worker."""
+"""Start and stop everything for `tiering up` and `tiering down`: the databases, the Prefect server and its workers."""
 
 from __future__ import annotations
 
@@ -206,9 +206,10 @@ def down(stack_dir: Path, report: Report = ignore_report) -> None:
 
 
 def prepare_down(stack_dir: Path, report: Report, *, stops_gateway: bool) -> bool:
-    """Before `down`, start a MongoDB gateway that keeps running afterwards, if the stack runs a gateway.
+    """Before `tiering down`, start a copy of the MongoDB proxy that keeps running, so that the application stays
+    connected.
 
-    With `stops_gateway`, stop any such detached gateway instead. Return whether a gateway will keep running.
+    With `stops_gateway`, stop any such proxy instead. Return whether a proxy will keep running.
     """
     state = Stack(stack_dir).state
     with state.hold_lock("gateway.lock"):
@@ -220,14 +221,14 @@ def prepare_down(stack_dir: Path, report: Report, *, stops_gateway: bool) -> boo
 
 
 def undo_startup(stack_dir: Path, report: Report) -> None:
-    """Like `down`, but stop only what this process has started."""
+    """Stop the servers and workers that this process has started, after a failed or interrupted `tiering up`."""
     stack = Stack(stack_dir, report=report)
     _stop_processes(stack, [name for name in STOP_ORDER if name in stack.started_here()], report)
     stack.undo()
 
 
 def own_services(given: Collection[str], *, has_prefect: bool = True) -> list[str]:
-    """Return the services that the stack runs. An embedded Prefect server always needs PostgreSQL."""
+    """Return the embedded servers to run. An embedded Prefect server always needs an embedded PostgreSQL."""
     return [name for name in SERVICES if (name == "postgres" and has_prefect) or name not in given]
 
 
@@ -400,7 +401,9 @@ def _apply_deployments(stack: Stack, project: Path, report: Report, options: Col
 
 
 def _has_our_fork_server(stack: Stack) -> bool:
-    """Return whether the fork server imports the same files as this process. Otherwise it would deploy other code."""
+    """Return whether the running fork server uses the same source files as this process, and so would deploy the same
+    code.
+    """
     process = stack.state.process(FORK_SERVER)
     if process is None or not is_running(process):
         return False

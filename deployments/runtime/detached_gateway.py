@@ -23,10 +23,10 @@ STOP_SECONDS_MAX = 15.0
 
 
 def detach_gateway(state: StackState, fork_server: str) -> None:
-    """Start a standalone gateway to take over from the fork server's gateway, if any, with the same settings.
+    """Start a standalone MongoDB proxy with the same settings as the running one, so that it can take over from it.
 
     Raises:
-        StackError: the successor did not start.
+        StackError: The new proxy did not start.
     """
     process = state.process(fork_server)
     if state.detached_gateway() or process is None or not is_running(process):
@@ -60,7 +60,7 @@ def stop_detached_gateway(state: StackState, report: Report) -> None:
 
 @contextmanager
 def replacing_detached_gateway(state: StackState, fork_server: str, report: Report) -> Iterator[None]:
-    """Wrap the start of the fork server, then stop the detached gateway once the new gateway can take over."""
+    """Wrap the start of the background services. Once their MongoDB proxy can take over, stop the standalone proxy."""
     earlier = state.process(fork_server)
     offset = len(_read_log(state))
     yield

@@ -38,7 +38,9 @@ SLOW_START = (
 
 
 def main() -> None:
-    """Pass the run to the fork server, or execute it here."""
+    """Hand the flow run to the process that has the libraries preloaded. If that is unavailable, execute the run
+    here.
+    """
     prefect_home = os.environ.get("PREFECT_HOME", "")
     arguments = sys.argv[1:]
     # Prefect's server answers 500 while its database is down. Without retries, a run would die, its worker could not
@@ -100,7 +102,7 @@ def connect(connection: socket.socket, directory: str) -> bool:
 
 
 def submit(connection: socket.socket, arguments: list[str]) -> bool:
-    """Send the request for a run; return whether it was accepted."""
+    """Ask the fork server to start a flow run, and return whether it accepted the request."""
     message = json.dumps({"environment": dict(os.environ), "directory": os.getcwd(), "arguments": arguments}).encode()
     try:
         socket.send_fds(connection, [len(message).to_bytes(4, "little")], [0, 1, 2])
@@ -135,10 +137,10 @@ def cpu_ticks(pid: int) -> int:
 
 
 def wait_for_exit(connection: socket.socket, is_run: bool) -> int:
-    """Forward signals until the run exits; return its exit code, negative for a signal.
+    """Forward signals to the flow run until it exits. Return its exit code, which is negative if a signal killed it.
 
-    If the worker dies, the launcher of a run exits at once, and the keeper then kills the run, because Prefect
-    reschedules a dead worker's runs elsewhere. The launcher of the worker itself outlives its parent.
+    If the Prefect worker dies, this process exits at once and the flow run is killed, because Prefect reschedules a
+    dead worker's runs. That does not apply if the process being waited for is the worker itself.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda signum, _: connection.send(bytes([signum])))

@@ -1,7 +1,7 @@
 """Publish alerts as Prefect events, so that automations can start a flow or send a notification.
 
-A change of a replication lag alert also starts the flow `replication`, whose table shows the details. A
-divergence starts `reconcile`, which acts only after a harmless failover.
+A change of a replication lag alert also starts the flow `replication`, whose table shows the details. Signs of a
+restore or failover start the flow `reconcile`, which acts only if no rows were lost.
 """
 
 from __future__ import annotations

@@ -65,7 +65,9 @@ class FirstBackups:
                 last_error = str(exc)
 
     def advance(self) -> float:
-        """Start the next run if it is time to; return the seconds until the next call, or 0 if all is done."""
+        """Start the next first backup if it is time to. Return the seconds until the next call, or 0 if all are
+        done.
+        """
         settings = load_settings()
         if settings.backup_key is None or not api.read_strategy(settings).stores:
             return 0.0
@@ -97,7 +99,7 @@ def _is_installed(settings: Settings) -> bool:
 
 
 def _find_untested(settings: Settings) -> list[tuple[StoreName, bool]]:
-    """List the stores that lack a verified backup, and whether they have any backup."""
+    """List the databases and buckets that have no verified backup yet, and whether each has any backup at all."""
     _, catalogue = api.open_configured_catalogue()
     untested = []
     for strategy in api.read_strategy(settings).stores:
@@ -113,7 +115,7 @@ def _deployment_name(store: StoreName) -> str:
 
 
 def _find_scheduled(server: PrefectServer, store: StoreName) -> Entry | None:
-    """Find our deployment of a store's full backups, unless somebody has switched it off."""
+    """Find the Prefect deployment for a database's full backups. Return None if a user has switched it off."""
     deployment = server.find("/deployments/name", _deployment_name(store))
     if deployment is None or not read_mark(deployment) or deployment["paused"]:
         return None

@@ -35,7 +35,9 @@ def first_commands() -> tuple[str, str]:
 
 
 def is_installed() -> bool:
-    """Return whether the ledger knows every tiered dataset of the policy; False if either cannot be read."""
+    """Return whether `tiering install` has been run for every tiered dataset. Return False if that cannot be
+    determined.
+    """
     try:
         settings = load_settings()
         names = [dataset.name for dataset in load_policies(settings.policies).datasets if dataset.is_tiered]

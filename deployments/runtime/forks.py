@@ -143,7 +143,7 @@ def accept_run(listener: socket.socket, can_fork: bool) -> None:
 
 
 def _run_keeper(connection: socket.socket) -> int:
-    """Run as the keeper: read the request, fork the run, and send back its exit code."""
+    """Supervise one flow run in a forked process: read the request, fork the run, and send back its exit code."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)  # stopping the fork server must not stop its runs
     request, streams = _receive_request(connection)
@@ -188,7 +188,9 @@ def _wait_for_run(connection: socket.socket, run: int) -> int:
 
 
 def _run_request(keeper: int, request: Mapping[str, Any], streams: list[int]) -> int:
-    """Adopt the request's streams and environment, and run a flow, Prefect's CLI or a deploy. Dies with the keeper."""
+    """Take over the caller's streams and environment, and run a flow, Prefect's CLI or a deploy. Exit if the parent
+    exits.
+    """
     environment: Mapping[str, str] = request["environment"]
     exit_with_parent(keeper, signal.SIGKILL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -48,7 +48,7 @@ class Housekeeping(Service):
             self._pauses.sync(server)
 
     def run_chores(self) -> None:
-        """Run each chore once, and log what it has done."""
+        """Run each cleanup task once, and log what it has done."""
         chores = {"rotate logs": _rotate_logs, "clear scratch space": _clear_scratch, "check runs": self._check_runs}
         for name, chore in chores.items():
             try:

@@ -39,7 +39,9 @@ class LostRuns:
         self._limit_versions: set[tuple[str, str]] = set()
 
     def check(self, server: PrefectServer, now: datetime) -> Iterator[str]:
-        """Check our deployments once, and yield a line for each repair."""
+        """Look once for dead flow runs and leaked concurrency slots in Tiering's deployments. Yield a message for each
+        repair.
+        """
         deployments = server.read_own_deployments()
         silent_runs = [run for run in read_runs(server, deployments, UNFINISHED) if _is_silent(server, run, now)]
         for run in silent_runs:

@@ -1,4 +1,4 @@
-"""The settings of the monitor that `tiering up` runs. The stack supplies only those that the user has not set."""
+"""Choose the settings of the monitoring web page that `tiering up` starts. The user's own settings take precedence."""
 
 from __future__ import annotations
 

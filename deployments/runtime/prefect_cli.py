@@ -11,7 +11,7 @@ from tiering.process.lazy_import import deferred_imports
 
 
 def run_prefect(arguments: Sequence[str]) -> None:
-    """Run `prefect ARGUMENTS` in this process, with less memory."""
+    """Run the command `prefect ARGUMENTS` in this process, with settings that reduce its memory use."""
     from prefect.plugins import load_prefect_collections
 
     # Prefect imports each integration once, for its blocks and workers. This one has neither, and takes 20 to 30 MB.

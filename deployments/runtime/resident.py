@@ -62,7 +62,7 @@ class ForkServer:
         self._can_fork = listener is not None and forks.preload()
 
     def run(self) -> None:
-        """Serve until SIGTERM or SIGINT."""
+        """Accept flow runs and supervise the background services until SIGTERM or SIGINT."""
         if self._services:
             keep_running(self._serve_with_services, self._serve_for)
         while not self._is_stopping:
@@ -75,7 +75,7 @@ class ForkServer:
         self._is_stopping = True
 
     def _serve_with_services(self) -> str:
-        """Start the services' process, and serve until it exits."""
+        """Start the process for the background services, and accept flow runs until that process exits."""
         parent = os.getpid()
         if self._listener is None:
             command = command_of("deployments.resident", *sys.argv[1:], f"--services-of={parent}")
@@ -91,7 +91,7 @@ class ForkServer:
         return run_services(self._services, self._logs)
 
     def _serve_for(self, seconds: float) -> bool:
-        """Serve for some time; return whether a stop was requested."""
+        """Accept flow runs for `seconds`, and return whether a stop was requested."""
         deadline = time.monotonic() + seconds
         while not self._is_stopping and (seconds_left := deadline - time.monotonic()) > 0:
             self._serve(seconds_left)

@@ -117,7 +117,7 @@ def _send_message(message: dict[str, object]) -> None:
 
 
 def main() -> None:
-    """Run as the worker: `STACK_DIR PROJECT NAME…`."""
+    """Run the helper process that rotates secrets. Its arguments are `STACK_DIR PROJECT NAME…`."""
     stack_dir, project, *names = sys.argv[1:]
     try:
         with contextlib.suppress(_Abandoned):

@@ -27,14 +27,16 @@ class ServiceStatus:
 
 
 def write_statuses(logs: Path, statuses: Mapping[str, ServiceStatus]) -> None:
-    """Publish the statuses of this process's services."""
+    """Write the status of each background service to services.json, where `tiering up` reads it."""
     services = {name: asdict(status) for name, status in statuses.items()}
     process = [os.getpid(), read_start_token(os.getpid())]
     write_private(logs / FILE, json.dumps({"process": process, "services": services}))
 
 
 def read_statuses(logs: Path) -> dict[str, ServiceStatus]:
-    """Read the published statuses; there are none if their process has exited."""
+    """Read the status of each background service from services.json. The result is empty if their process has
+    exited.
+    """
     try:
         document = json.loads((logs / FILE).read_text(encoding="utf-8"))
     except (FileNotFoundError, ValueError):

@@ -1,4 +1,4 @@
-"""List the secrets of a running stack, and choose those that `rotation` may change."""
+"""List the passwords and keys of the running embedded servers, and choose those that may be rotated."""
 
 from __future__ import annotations
 

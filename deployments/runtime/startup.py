@@ -1,4 +1,4 @@
-"""Run `bringup` so that a failure or Ctrl-C leaves no process behind.
+"""Start the embedded servers and workers so that a failure or Ctrl-C leaves no process behind.
 
 The slow imports are inside the functions, because the signal handlers must be in place first.
 """

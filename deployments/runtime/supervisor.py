@@ -42,10 +42,10 @@ RESTART_DELAYS = (1.0, 300.0)
 
 
 def claim_stack(stack_dir: Path) -> None:
-    """Record this process as the stack's supervisor, so that `tiering down` ends it.
+    """Record this process as the supervisor of the embedded servers, so that `tiering down` ends it.
 
     Raises:
-        StackError: the stack has one already.
+        StackError: Another supervisor is already running.
     """
     state = Stack(stack_dir).state
     with state.hold_lock(bringup.PLATFORM_LOCK), state.hold_lock():
@@ -56,7 +56,7 @@ def claim_stack(stack_dir: Path) -> None:
 
 
 class Supervisor:
-    """Supervises the stack in a directory, with the working directory as the project."""
+    """Restarts the embedded servers and workers in a directory whenever one of them dies."""
 
     def __init__(self, stack_dir: Path) -> None:
         self._directory = stack_dir.resolve()
@@ -98,7 +98,9 @@ class Supervisor:
         return "stopping"
 
     def _find_down(self) -> list[str]:
-        """List the processes that should be running and are not; none while a command is starting or stopping any."""
+        """List the processes that should be running but are not. The list is empty while a command is starting or
+        stopping any.
+        """
         stack = open_expected_stack(self._directory)
         if stack.state.is_locked():
             return []

@@ -109,17 +109,17 @@ def write_unit(
     command: Sequence[str] = (),
     wants: Sequence[str] = (),
 ) -> str:
-    """Write the text of a unit.
+    """Return the text of a systemd unit file.
 
     Args:
-        python: the interpreter of our virtual environment.
-        path: the value of PATH.
-        needs_variables: the service must not start without ENVIRONMENT_FILE.
-        command: the arguments of `tiering`; by default, those of the supervisor.
-        wants: the units that start with this one.
+        python: The interpreter of Tiering's virtual environment.
+        path: The value of PATH.
+        needs_variables: Whether the service must not start without its environment file.
+        command: The arguments for `tiering`. The default runs the supervisor.
+        wants: The systemd units that start together with this one.
 
     Raises:
-        BadArgument: a unit cannot name one of the paths.
+        BadArgument: One of the paths cannot be written in a unit file.
     """
     for text in (python, str(project), str(stack_dir), path):
         if not text.isprintable() or text.endswith((" ", "\\")):
