@@ -2,7 +2,6 @@
 
 import logging
 import os
-import re
 import site
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,7 @@ from prefect.task_runners import ThreadPoolTaskRunner
 import tasks.logs
 import tasks.public
 import tiering.tasks
+from tests.flows.manual_example import BARS_CSV, COMMAND, EXAMPLE, PREFER_OURS, PRINTED
 from tests.flows.workers import ENDS
 from tests.support.setups.flow_runs import PROJECT, refuse_unit, states
 from tests.support.setups.table_dataset import NOW, days_ago
@@ -26,10 +26,6 @@ from tiering import errors
 from tiering.model import Transition
 from tiering.tasks import load_file, move_range, run_checkpoint
 
-PAGE = (PROJECT / "docs/optional/your-prefect.md").read_text(encoding="utf-8")
-EXAMPLE, _, PREFER_OURS = re.findall("```python\n(.*?)```", PAGE, re.DOTALL)
-(BARS_CSV,) = re.findall("```csv\n(.*?)```", PAGE, re.DOTALL)
-((COMMAND, PRINTED),) = re.findall(r"```console\n\$ python (.*?)\n(.*?)```", PAGE, re.DOTALL)
 BARS = "market_bars"
 LIKE_A_WHEEL = {"PYTHONPATH": os.pathsep.join([*site.getsitepackages(), str(PROJECT)])}
 """For `python -S`: our packages come last, and the import hook of an editable installation is absent."""

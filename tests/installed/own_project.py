@@ -7,7 +7,7 @@ import json
 import re
 import shlex
 
-from tests.flows.test_own_flows import BARS_CSV, EXAMPLE, PAGE, PRINTED
+from tests.flows.manual_example import BARS_CSV, EXAMPLE, PAGE, PRINTED
 from tests.installed.first_run import PYTHON, UV_INSTALL, build_wheel, open_directory, run, steps
 
 OWN_TASKS = """

@@ -251,7 +251,7 @@ def offered_flows(project: Path) -> Offer:
     from prefect import Flow
 
     found: Offer = {}
-    for path in sorted((project / "flows").glob("*.py")):
+    for path in sorted((project / "flows").glob("[a-z]*.py")):
         module = importlib.import_module(f"flows.{path.stem}")
         flows = {name: value for name, value in vars(module).items() if isinstance(value, Flow)}
         mine = {name: flow for name, flow in flows.items() if flow.fn.__module__ == module.__name__}
