@@ -160,7 +160,7 @@ def test_refused_sql_has_a_hint_that_works(site):
             "time_bucket(interval '7 days', min(created_at), timestamptz '2026-01-05')",
         ),
     ):
-        if hint == "parentheses" and not IS_VERSION_1:  # DuckDB 2 parses `->>` as PostgreSQL does
+        if hint in ("parentheses", "seconds") and not IS_VERSION_1:  # DuckDB 2 reads these as PostgreSQL does
             remedy = expression
         else:
             with pytest.raises(BadQuery) as refused:
