@@ -48,8 +48,9 @@ _VERSION_1_SETTINGS = (
     "regex_match_operator_semantics = 'full'",
     "error_on_division_by_zero = false",
     "lambda_syntax = 'ENABLE_SINGLE_ARROW'",
+    "read_ahead_depth = 0",
 )
-"""Settings that make DuckDB 2 evaluate `~`, `1 % 0` and `x -> x + 1` as DuckDB 1.5 does."""
+"""Settings that make DuckDB 2 evaluate `~`, `1 % 0` and `x -> x + 1` as DuckDB 1.5 does, and read no further ahead."""
 
 SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
 COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
