@@ -142,7 +142,7 @@ def test_a_hung_load_is_replaced_and_cancelled_once_nobody_waits():
 
 
 @pytest.mark.slow
-def test_an_own_load_may_outlast_the_hot_budget(ready):
+def test_a_loader_of_the_caller_may_take_longer_than_the_time_limit_of_hot_reads(ready):
     async def work():
         async with client(ready, Budgets()) as access:
             assert await access.get(INFERENCE.key("slow", "x"), returning(1, 0.5)) == 1

@@ -39,7 +39,7 @@ def count(world: InstalledTable, table: str) -> int:
 
 
 @pytest.mark.slow
-def test_quick_start(place: Place) -> None:
+def test_a_written_bar_is_read_from_the_cache_and_from_the_table(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
             await until_values_are_taken(access)
@@ -264,7 +264,9 @@ def test_client_notices_moved_units(place: Place) -> None:
 
 
 @pytest.mark.slow
-def test_two_databases(fresh_two_database_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> None:
+def test_reads_are_complete_with_separate_hot_and_warm_databases(
+    fresh_two_database_settings: Settings, redis_url: SecretStr, tmp_path: Path
+) -> None:
     with installed(fresh_two_database_settings, tmp_path, redis_url) as (world, settings):
         for day in (30, 1):
             world.insert_day(days_ago(day))
@@ -346,7 +348,7 @@ def test_rejected_rows_do_not_block_the_journal(place: Place, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_documents(place: Place) -> None:
+def test_documents_are_written_in_each_mode_and_read_back(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
             one = {"_id": "n-1", "symbol": "600519", "publish_time": TODAY, "title": "t", "source": "s"}

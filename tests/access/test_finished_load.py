@@ -5,7 +5,7 @@ import asyncio
 from tiering.access.read.single_flight import LoadResult, SharedLoads
 
 
-def test_a_finished_load_is_not_its_own_successor():
+def test_a_late_reader_does_not_get_the_result_of_a_load_that_finished_before_it_asked():
     loads = SharedLoads()
     late_reads = []
 

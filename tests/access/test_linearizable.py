@@ -120,7 +120,7 @@ def test_concurrent_writers_leave_the_last_value_in_the_cache(settings: Settings
     run(work())
 
 
-def test_forget_keeps_a_writers_fence(redis: OneRedis) -> None:
+def test_forgetting_a_key_does_not_let_readers_cache_it_during_a_write(redis: OneRedis) -> None:
     """Otherwise a reader could cache the value from before the commit, and the writer would not notice."""
 
     async def work() -> None:

@@ -104,7 +104,7 @@ async def assert_gives_up(call: Awaitable[object], budget: float) -> None:
 
 
 @pytest.mark.slow
-def test_redis_down(settings: Settings, redis: OneRedis) -> None:
+def test_reads_use_the_database_while_redis_is_down(settings: Settings, redis: OneRedis) -> None:
     async def work() -> None:
         async with client(settings) as access:
             await access.write("user_configurations", [configuration("a", v=1)])
@@ -205,7 +205,7 @@ def test_cache_is_invalid_after_point_in_time_recovery(settings: Settings, own: 
 
 
 @pytest.mark.slow
-def test_redis_hangs(settings: Settings, redis: OneRedis) -> None:
+def test_reads_use_the_database_while_redis_hangs(settings: Settings, redis: OneRedis) -> None:
     async def work() -> None:
         async with client(settings, HASTY) as access:
             await access.write("user_configurations", [configuration("h", v=1)])
@@ -230,7 +230,7 @@ def test_redis_hangs(settings: Settings, redis: OneRedis) -> None:
     run(work())
 
 
-def test_postgresql_down(settings: Settings, own: Stack) -> None:
+def test_sessions_stay_valid_while_postgresql_is_down(settings: Settings, own: Stack) -> None:
     async def work() -> None:
         async with client(settings, HASTY) as access:
             await access.write("user_configurations", [configuration("p", v=1)])
@@ -268,7 +268,7 @@ def test_postgresql_down(settings: Settings, own: Stack) -> None:
 
 
 @pytest.mark.slow
-def test_postgresql_hangs(settings: Settings, own: Stack) -> None:
+def test_calls_time_out_while_postgresql_hangs(settings: Settings, own: Stack) -> None:
     async def work() -> None:
         async with client(settings, HASTY) as access:
             await access.write("user_configurations", [configuration("q", v=1)])
@@ -287,7 +287,9 @@ def test_postgresql_hangs(settings: Settings, own: Stack) -> None:
     run(work())
 
 
-def test_both_down(settings: Settings, own: Stack, redis: OneRedis) -> None:
+def test_calls_fail_in_time_while_redis_and_postgresql_are_down(
+    settings: Settings, own: Stack, redis: OneRedis
+) -> None:
     async def work() -> None:
         async with client(settings, HASTY, drain=0.1) as access:
             await access.write("user_configurations", [configuration("b", v=1)])

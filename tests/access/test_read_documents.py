@@ -166,7 +166,7 @@ def test_a_declared_name_stands_for_its_path(site):
 
 
 @pytest.mark.slow
-def test_ticket_fails_after_an_exception_that_is_not_ours(site):
+def test_a_background_fetch_is_marked_failed_after_an_unexpected_exception(site):
     async def fetch():
         async with open_access(budgets=EASY) as access:
             value = UserDict(a=1)

@@ -167,7 +167,7 @@ def test_a_replay_respects_later_changes_of_a_collection(bank, posts):
 
 
 @pytest.mark.slow
-def test_a_journals_own_flush_is_no_later_change(bank):
+def test_replay_does_not_mistake_the_journals_own_flush_for_a_later_change(bank):
     """The first write is flushed after the second was acknowledged."""
     bank.open_accounts(2)
     bank.sql(

@@ -384,7 +384,7 @@ def test_holder_of_an_expired_lease_cannot_publish(catalogue: Catalogue, objects
     assert [entry.backup for entry in catalogue.entries()] == [late]
 
 
-def test_past_epochs_are_leftovers_but_the_newest_is_not(catalogue: Catalogue) -> None:
+def test_expired_lease_records_can_be_deleted_except_the_newest(catalogue: Catalogue) -> None:
     for _ in range(3):
         with catalogue.lease(PG, "main", secrets.token_hex(4), NOW):
             pass

@@ -39,7 +39,7 @@ def beat(world):
 
 
 @pytest.mark.parametrize("compression", ["off", "pglz"])
-def test_heartbeats_and_checkpoints_may_wait(world, beat, compression):
+def test_wal_with_only_heartbeats_and_checkpoints_is_uploaded_later(world, beat, compression):
     world.execute(f"ALTER SYSTEM SET wal_compression = {compression}")
     world.execute("SELECT pg_reload_conf()")
     since = beat()
@@ -60,7 +60,7 @@ def test_heartbeats_and_checkpoints_may_wait(world, beat, compression):
         "SELECT pg_switch_wal()",
     ],
 )
-def test_anything_else_may_not(world, beat, statement):
+def test_wal_with_any_other_change_is_uploaded_at_once(world, beat, statement):
     since = beat()
     beat()
     world.execute(statement)
@@ -68,7 +68,7 @@ def test_anything_else_may_not(world, beat, statement):
     assert not is_upload_deferred(world.url, since)
 
 
-def test_neither_may_the_commit_of_rows_that_were_archived_earlier(world, beat):
+def test_the_commit_of_rows_that_were_archived_earlier_is_uploaded_at_once(world, beat):
     with closing(psycopg2.connect(world.url.get_secret_value())) as connection:
         connection.cursor().execute("INSERT INTO entries VALUES (3)")
         since = beat()
@@ -79,7 +79,7 @@ def test_neither_may_the_commit_of_rows_that_were_archived_earlier(world, beat):
 
 
 @pytest.mark.parametrize(("database", "may_wait"), [("prefect", True), ("shop", False)])
-def test_of_other_databases_only_the_embedded_prefect_may_wait(world, beat, database, may_wait):
+def test_only_wal_of_the_embedded_prefect_database_may_be_uploaded_later(world, beat, database, may_wait):
     world.execute(f"CREATE DATABASE {database}")
     query(world.stack.postgres.url(database), "CREATE TABLE runs (id int)")
     since = beat()

@@ -76,7 +76,7 @@ def own_site(fresh_settings, tmp_path, stack_directory, request):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("own_site", [("postgres", "pg")], indirect=True)
-def test_a_first_tiering_run_is_no_loss_of_rows_but_a_truncate_is(own_site):
+def test_a_truncate_is_reported_as_lost_rows_but_a_first_tiering_run_is_not(own_site):
     own_site.add_bars(days_ago(2200), 5000)
     own_site.add_bars(days_ago(1), 10)
     own_site.sql("ANALYZE")
@@ -92,7 +92,7 @@ def test_a_first_tiering_run_is_no_loss_of_rows_but_a_truncate_is(own_site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("own_site", [("mongo", "mongo")], indirect=True)
-def test_a_first_tiering_run_is_no_loss_of_documents_but_a_drop_is(own_site):
+def test_a_drop_is_reported_as_lost_documents_but_a_first_tiering_run_is_not(own_site):
     own_site.add_articles(days_ago(800), 1500)
     own_site.add_articles(days_ago(1), 10)
     assert not alerts_after_backup(own_site, "mongodb")

@@ -133,7 +133,7 @@ def test_an_unpublished_upload_stays_until_both_clocks_say_that_it_is_old(snapsh
     assert old_upload not in snapshots.names("backups/")
 
 
-def test_the_old_objects_of_a_published_snapshot_are_no_leftovers(snapshots):
+def test_retention_does_not_take_old_objects_of_a_published_snapshot_for_leftovers(snapshots):
     began_at = snapshots.now - 2 * LEFTOVER_AFTER
     backup = snapshot_report(snapshots.catalogue, snapshots.directory / "data", "old", began_at, source="other")
     for name in snapshots.names(backup.prefix):

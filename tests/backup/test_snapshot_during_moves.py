@@ -13,7 +13,7 @@ WAITING = """SELECT FROM pg_locks JOIN pg_database d ON d.oid = database
              WHERE datname = current_database() AND NOT granted AND (locktype = %s OR relation = to_regclass(%s))"""
 
 
-def test_steps_wait_from_a_lost_race_until_the_snapshot_is_taken(fresh_settings):
+def test_moves_pause_for_a_backup_that_failed_to_get_a_consistent_snapshot(fresh_settings):
     with open_world(fresh_settings) as world, ThreadPoolExecutor() as pool:
         database = world.stores.warm
         for days in (800, 0):

@@ -61,7 +61,7 @@ def test_an_undone_restore_keeps_every_document_that_is_not_its_own(server, note
     assert notes.distinct("_id") == ["old"]
 
 
-def test_only_an_unused_scratch_database_of_our_role_is_abandoned(module_settings, fresh_settings):
+def test_a_scratch_database_counts_as_abandoned_only_if_it_is_ours_and_unused(module_settings, fresh_settings):
     name = f"tiering_scratch_{'0' * 24}"
     with closing(SmallDatabase(fresh_settings.hot_pg_url, "scratch")) as scratch:
         (old_name,) = scratch.column("SELECT current_database()")

@@ -57,7 +57,7 @@ def alerts(site):
 
 @slow
 @follows("undo", "Find the move", "Undo one move", "An unusual expiry")
-def test_the_runbook(site):
+def test_the_commands_of_the_undo_runbook_work(site):
     day = datetime(2024, 1, 5, tzinfo=UTC)
     shell = Shell(site.directory)
     for at in (day, NOW):

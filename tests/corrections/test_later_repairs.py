@@ -135,7 +135,7 @@ def test_the_move_of_a_unit_that_a_killed_delete_has_emptied_is_closed(site, nex
 
 
 @pytest.mark.parametrize("databases", [2])
-def test_a_unit_that_an_erasure_has_emptied_takes_any_insert(site):
+def test_inserts_succeed_in_a_unit_that_an_erasure_has_emptied(site):
     site.write(TABLE, [WARM, COLD], ["person-4711"])
     site.write(TABLE, [HOT])
     site.run(TABLE, "hot-to-warm", "warm-to-cold")

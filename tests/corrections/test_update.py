@@ -191,7 +191,7 @@ def test_a_unit_of_many_pieces_is_updated_once(site):
     site.check(TABLE)
 
 
-def test_an_erasure_takes_the_old_values_too(site):
+def test_an_erasure_also_removes_the_old_values_that_an_update_kept_for_undo(site):
     site.fill(TABLE, (HOT, WARM, COLD))
     site.write(TABLE, [OLDER], ["anna"])
     site.run(TABLE, "hot-to-warm", "warm-to-cold")

@@ -85,7 +85,7 @@ def test_an_emptied_or_unknown_parameter_is_no_edit(parameters):
     assert (result.parameters, result.edits) == (PARAMETERS, [])
 
 
-def test_without_a_record_every_difference_stays():
+def test_without_a_record_of_the_last_deploy_every_difference_counts_as_an_edit():
     result = merged(defined(), stored(None, dry_run=True), is_recorded=False)
     assert (result.parameters["dry_run"], result.schedules) == (True, [])
     assert [edit.detail for edit in result.edits] == [

@@ -45,7 +45,7 @@ def external(tmp_path):
     return found and dict(found.variables)
 
 
-def test_the_url_of_an_earlier_up_is_not_the_users(tmp_path, written, monkeypatch):
+def test_a_url_written_by_an_earlier_up_is_not_taken_for_the_users_prefect_server(tmp_path, written, monkeypatch):
     assert external(tmp_path) is None
     for name, value in written.items():
         monkeypatch.setenv(name, value)

@@ -224,7 +224,7 @@ def test_read_copies_do_not_keep_the_person(site):
 
 
 @pytest.mark.slow
-def test_a_restored_redis_is_erased_from_and_a_new_session_stays(fresh_settings, redis_url, tmp_path):
+def test_an_erasure_is_repeated_in_a_restored_redis_and_keeps_a_new_session(fresh_settings, redis_url, tmp_path):
     site = install_activity(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
     with RedisCluster.from_url(redis_url.get_secret_value()) as redis:
         mine = user_key("session", PERSON)

@@ -302,7 +302,7 @@ def test_a_mention_in_another_case_is_a_trace_of_a_caseless_id(open_table):
 
 
 @slow
-def test_finding_nobody_is_said(open_table):
+def test_the_certificate_says_when_nobody_was_found(open_table):
     site = open_table(subject="person")
     certificate = site.erase("7000009").json
     assert "Nobody" in certificate["text"]
@@ -318,7 +318,7 @@ def test_two_spellings_of_one_person_are_refused(open_table):
 
 
 @slow
-def test_an_erasure_without_any_subject_is_finished_once_there_is_one(open_table):
+def test_an_erasure_is_completed_once_the_policy_declares_a_subject_column(open_table):
     site = open_table()
     assert outstanding_places(site.erase(f"0{ANN}").json) == ["(all)"]
     site.declare(subject="user_id")

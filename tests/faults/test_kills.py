@@ -100,7 +100,7 @@ def test_no_mover_dies_while_the_usual_calls_are_learned() -> None:
     assert send(Coverage(), "s3.put", "s3.get") is None
 
 
-def test_call_first_seen_late_is_hit_once_on_each_side() -> None:
+def test_the_mover_is_killed_once_before_and_once_after_a_newly_seen_call() -> None:
     coverage = primed("s3.put")
     deaths = [send(coverage, "s3.put", "s3.delete") for _ in range(3)]
     assert deaths == [("s3.delete", BEFORE), ("s3.delete", AFTER), None]

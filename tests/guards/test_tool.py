@@ -38,7 +38,7 @@ def test_notices():
 """
 
 
-def test_only_a_test_that_depends_on_the_guard_notices(tmp_path):
+def test_a_broken_guard_fails_only_the_test_that_depends_on_it(tmp_path):
     (tmp_path / "tiering" / "lifecycle").mkdir(parents=True)
     (tmp_path / "tiering" / "__init__.py").touch()
     (tmp_path / "tiering" / "lifecycle" / "sweep.py").write_text(PRODUCT)

@@ -35,7 +35,7 @@ def test_a_collection_goes_to_the_lake_and_back(directory, fresh_settings):
         assert list(clicks.find(sort=["_id"])) == before
 
 
-def test_the_transcript_of_the_readme():
+def test_the_commands_of_the_readme_print_what_it_shows():
     with open_shop() as shop:
         shop.create_tables()
         before = shop.sql("SELECT * FROM orders ORDER BY id")
@@ -45,7 +45,7 @@ def test_the_transcript_of_the_readme():
 
 
 @follows("../tradingagents/quickstart")
-def test_the_quickstart(directory):
+def test_the_commands_of_the_quickstart_work(directory):
     page = "../tradingagents/quickstart"
     write_unscheduled_deployments(directory)
     (directory / "bars.csv").write_text(code_block(page, "2. Load a file", "csv"))
@@ -58,7 +58,7 @@ def test_the_quickstart(directory):
 @follows("../handbook/production", "1. Configure", "2. Install and check", "3. Start the schedules", "4. Start at boot")
 @follows("../handbook/prefect")
 @follows("../handbook/monitoring")
-def test_going_to_production(fresh_settings):
+def test_the_commands_for_going_to_production_work(fresh_settings):
     page = "../handbook/production"
     with open_shop() as shop, http_receiver() as (webhook_port, _):
         shop.create_tables()

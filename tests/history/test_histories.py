@@ -38,7 +38,7 @@ def test_a_short_random_history_with_a_restore(check):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
-def test_a_kept_history(name, check):
+def test_a_history_that_was_saved_as_a_regression_test_passes(name, check):
     assert not check(KEPT[name])["skipped"]
 
 

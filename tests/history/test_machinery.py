@@ -42,7 +42,7 @@ def test_a_row_may_expire_only_without_a_hold_and_then_stays_away():
         observe(model, ROW, value)
 
 
-def test_after_a_restore_of_the_ledger_a_later_document_must_survive_and_a_later_row_may():
+def test_after_a_ledger_restore_the_model_requires_later_documents_but_not_later_rows():
     model = Model()
     point = model.present()
     model.restore({WARM_PG}, point, [Copy(key, model.write(key), LAKE, "cold") for key in (ROW, DOCUMENT)])

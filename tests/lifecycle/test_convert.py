@@ -341,7 +341,7 @@ def test_a_dry_run_shows_values_and_converts_nothing(site):
 
 
 @slow
-def test_a_live_column_that_was_copied_is_not_discarded_unasked(site):
+def test_a_copied_column_is_discarded_only_on_request(site):
     site.both("ALTER TABLE t ADD v2 bigint; UPDATE t SET v2 = v")
     site.ok("convert", "t", "--set", "v2 = v")
     site.both("ALTER TABLE t DROP v; ALTER TABLE t RENAME v2 TO v")

@@ -184,7 +184,7 @@ def test_every_command_works_without_mongodb_and_redis(site, caplog):
 
 
 @pytest.mark.slow
-def test_the_guide(site):
+def test_the_commands_of_the_guide_to_an_own_policy_work(site):
     page = (SHIPPED.parents[1] / "docs/reference/own-policy.md").read_text()
     blocks = dict(reversed(re.findall("```(yaml|sql)\n(.*?)```", page, re.DOTALL)))
     write(site, {"policies.yaml": blocks["yaml"], "readings.sql": blocks["sql"]})

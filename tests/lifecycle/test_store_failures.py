@@ -62,7 +62,7 @@ def closed_port() -> Iterator[int]:
         yield reserved.getsockname()[1]
 
 
-def test_unreachable_postgres(world: InstalledTable, closed_port: int) -> None:
+def test_unreachable_postgres_gives_a_clear_error_without_the_password(world: InstalledTable, closed_port: int) -> None:
     nobody = SecretStr(f"postgresql://tiering:very-secret@127.0.0.1:{closed_port}/trading")
     with (
         with_settings(world, world.settings, hot_pg_url=nobody, warm_pg_url=nobody) as stores,
@@ -73,7 +73,7 @@ def test_unreachable_postgres(world: InstalledTable, closed_port: int) -> None:
     assert "very-secret" not in str(caught.value)
 
 
-def test_wrong_postgres_password(world: InstalledTable) -> None:
+def test_a_wrong_postgres_password_gives_a_clear_error(world: InstalledTable) -> None:
     right = world.settings.hot_pg_url.get_secret_value()
     head, _, tail = right.partition("@")
     wrong = SecretStr(f"{head.rpartition(':')[0]}:very-secret@{tail}")

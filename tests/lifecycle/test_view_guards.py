@@ -204,7 +204,7 @@ def test_the_catalog_has_no_key_bounds_under_row_security(shop):
     shop.assert_same(AS_TENANT + "; SELECT id FROM {} WHERE id IN (3, 6)")
 
 
-def test_the_password_alone_opens_no_rows(shop, service):
+def test_the_lake_services_password_alone_gives_no_access_to_rows(shop, service):
     shop.both(OWN_ORDERS)
     shop.ok("install")
     shop.assert_same(AS_TENANT + "; SELECT id FROM {} ORDER BY id")

@@ -92,7 +92,7 @@ def test_alert_that_is_unrelated_or_outlasts_the_outage_is_sent():
     assert timeline.wait(55) == [f"RunCrashed ({CRASHED_RUN.of})"]
 
 
-def test_lasting_outage_hides_no_gap_of_another_store_and_no_failure_for_good():
+def test_a_lasting_outage_only_delays_related_alerts_and_hides_no_other():
     timeline = Timeline()
     timeline.down = {"postgresql/hot"}
     timeline.values = {CRASHED_RUN: 1.0, Series("archive_gaps", "mongodb/main"): 1.0}

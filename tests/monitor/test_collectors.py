@@ -118,7 +118,7 @@ def test_mongodb_member_that_is_no_secondary_still_lags(members, state):
             wait_until(lambda: lags(collect)[port] > first + 1, "its lag to grow")
 
 
-def test_role_without_pg_monitor_counts_all_connections_and_is_told(stack):
+def test_a_role_without_pg_monitor_gets_all_connections_counted_and_a_hint(stack):
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor, ExitStack() as until_end:
         cursor.execute("CREATE ROLE onlooker LOGIN PASSWORD 'onlooker'")
         until_end.callback(cursor.execute, "DROP ROLE onlooker")

@@ -31,7 +31,7 @@ def said(source, is_blocking=False):
     return " ".join(one["text"] for one in source["findings"] if one["is_blocking"] is is_blocking)
 
 
-def test_it_names_what_will_change_and_changes_nothing(site):
+def test_init_names_what_will_change_and_changes_nothing(site):
     create_shop(site, 0.01)
     site.sql(
         """CREATE TABLE "PageViews" (id int PRIMARY KEY, "updatedAt" date NOT NULL, "seenAt" bigint);
@@ -57,7 +57,7 @@ def test_it_names_what_will_change_and_changes_nothing(site):
 
 
 @pytest.mark.slow
-def test_it_suggests_a_subject_that_can_be_compared(site):
+def test_init_suggests_a_subject_column_that_can_be_compared(site):
     site.sql('CREATE TABLE visits (id int PRIMARY KEY, "user" jsonb, "customerId" uuid, created_at timestamptz)')
     site.sql("INSERT INTO visits VALUES (1, NULL, NULL, %s)", (NOW,))
     with site.mongo() as database:

@@ -18,7 +18,7 @@ def refusal(site):
 
 @pytest.mark.slow
 @reuse_stores()
-def test_it_refuses_until_nothing_would_be_lost(fresh_settings, tmp_path):
+def test_uninstall_is_refused_until_nothing_would_be_lost(fresh_settings, tmp_path):
     shop = OrdersInstallation.open(without_mongo(fresh_settings), tmp_path)
     shop.move("events", "hot-to-warm")
     assert "tiering untier events" in refusal(shop)

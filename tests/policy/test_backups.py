@@ -26,7 +26,7 @@ FOUR_HOURLY = HOURLY[::4]
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 
 
-def test_shipped_strategy() -> None:
+def test_the_shipped_policy_has_the_specified_backup_strategy() -> None:
     told = {
         one.store: (
             {schedule.kind: [f"{when:%H:%M}" for when in schedule.times] for schedule in one.schedules},

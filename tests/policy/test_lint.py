@@ -35,7 +35,7 @@ NOTHING = ("problem", "datasets", "nothing_moves")
     ],
     ids=range(10),
 )
-def test_findings(text, expected):
+def test_lint_reports_each_finding_with_its_severity_key_and_code(text, expected):
     found = lint(PolicyFile("p.yaml", text, parse_policies(text, "p.yaml")))
     assert [(one.severity, one.key, one.code) for one in found] == expected
 

@@ -55,7 +55,7 @@ def parse(value):
         ("'off'", []),
     ],
 )
-def test_forms(value, expected):
+def test_every_form_of_a_schedule_is_parsed(value, expected):
     assert parse(value) == expected
 
 

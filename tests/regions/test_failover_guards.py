@@ -175,7 +175,7 @@ def time_out():
     raise errors.StoreUnavailable("reach", STORE, "no response")
 
 
-def test_a_tenure_is_not_over_while_its_second_store_is_not_fenced(regions):
+def test_the_lease_is_not_released_until_every_store_of_the_old_primary_is_fenced(regions):
     incumbent = IncumbentRegion({STORE: regions.step("fence"), "mongodb/main": time_out}, {}, {})
 
     with pytest.raises(errors.StoreUnavailable):

@@ -52,7 +52,7 @@ def run_until_fenced(failover, plan):
     run.fence()
 
 
-def test_an_obstacle_needs_the_approvers_word_also_to_resume(lease, failover):
+def test_a_failover_that_cannot_fence_needs_the_stronger_phrase_also_to_resume(lease, failover):
     lease.record_fencing_obstacle(lease.current_tenure(), "a grant is missing")
 
     plan = failover.plan()

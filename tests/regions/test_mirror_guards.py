@@ -76,7 +76,7 @@ def test_an_object_that_is_restored_within_the_undo_window_stays(pair, mirror):
     assert copies(pair) == ["lake/a", "lake/b"]
 
 
-def test_a_source_with_only_bookkeeping_deletes_nothing(pair, mirror):
+def test_a_mirror_deletes_nothing_if_the_source_has_only_bookkeeping_objects(pair, mirror):
     pair.source.delete(["lake/a", "lake/b"])
     put(pair.source, "_marks/1")
     record_erasure(pair.source, {})

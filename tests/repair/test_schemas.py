@@ -143,7 +143,7 @@ def test_a_balance_that_an_interrupted_repair_has_restored_is_not_doubled(apps, 
     app.assert_equals_twin()
 
 
-def test_a_refused_row_keeps_all_away_if_a_trigger_fires(apps):
+def test_a_repair_that_fires_a_trigger_writes_nothing_if_one_row_is_refused(apps):
     apps["refused"].own("DELETE FROM accounts; ALTER TABLE entries ADD CONSTRAINT large CHECK (amount > 5)")
     assert '"large"' in apps["refused"].refuse("accounts", "--fire", "counter").err
 
@@ -196,7 +196,7 @@ def test_cleared_references_do_not_go_to_another_row_with_their_parents_key(apps
         assert app.refuse("entries", "--replace", *options).json["flagged_keys"] == {"cleared.accounts": ["1"]}
 
 
-def test_neither_a_constant_time_nor_a_default_row_vouches_for_a_key(apps):
+def test_a_reused_parent_key_is_flagged_despite_a_constant_time_or_a_default_row(apps):
     app = apps["timed"]
     app.own(
         """DELETE FROM lines WHERE n = 1; DELETE FROM options WHERE n = 1; UPDATE bills SET name = 'other';

@@ -75,7 +75,7 @@ def test_writes_moves_and_an_erasure_during_the_approval_stay(fresh_two_database
 
 
 @pytest.mark.slow
-def test_refused_rows_follow_in_the_next_repair_which_also_ends_a_killed_ones_untier(shop):
+def test_the_next_repair_writes_refused_rows_and_cleans_up_after_a_killed_repair(shop):
     before = shop.back_up()
     shop.own(
         f"""{delete_orders("id < 9")}; INSERT INTO orders (number) VALUES ('N1');

@@ -56,7 +56,7 @@ def test_a_change_at_the_end_of_a_long_value_is_kept(database):
     assert database.call(write_rows_back, SHAPE, [good_row(1, today)]) == {1: RowState.OVERTAKEN}
 
 
-def test_a_missing_row_yields_to_a_new_one_and_keeps_its_id_from_reuse(database):
+def test_a_restored_row_does_not_replace_a_new_one_and_advances_the_sequence(database):
     with pytest.raises(writes.KeysTaken):
         database.call(write_rows_back, SHAPE, [good_row(2, None), good_row(4, None)])
     database.call(write_rows_back, SHAPE, [good_row(4, None), good_row(5, None)])

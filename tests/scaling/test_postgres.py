@@ -149,7 +149,12 @@ def test_external_postgresql_is_unsupported(running: Stack, want: Want) -> None:
 
 
 @pytest.mark.slow
-def test_scale_command(running: Stack, want: Want, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_the_scale_command_plans_and_applies_a_number_of_replicas(
+    running: Stack,
+    want: Want,
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+) -> None:
     for name, value in environment(want("")).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("TIERING_POLICIES", str(want("").policies))

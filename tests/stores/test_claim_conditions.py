@@ -68,7 +68,7 @@ def test_without_create_only_writes_a_rival_prevents_the_claim(simple_bucket):
     assert len(list(simple_bucket.list(_LOCK_PREFIX))) == 1
 
 
-def test_without_create_only_writes_a_bucket_is_no_witness(simple_bucket):
+def test_a_bucket_without_create_only_writes_cannot_hold_the_region_lease(simple_bucket):
     with pytest.raises(errors.Unsupported):
         PlainRecords(simple_bucket).put("record", b"")
 

@@ -9,7 +9,7 @@ from tiering.stores.key_set import MEMORY_BYTES, KeySet
 
 
 @pytest.mark.parametrize("memory_bytes", [0, 100_000, MEMORY_BYTES])
-def test_it_equals_a_set_and_leaves_no_file(tmp_path, memory_bytes):
+def test_a_key_set_behaves_like_a_python_set_and_leaves_no_file(tmp_path, memory_bytes):
     dice = random.Random(choose_seed())
     key_set = KeySet(tmp_path, memory_bytes=memory_bytes)
     plain = set()

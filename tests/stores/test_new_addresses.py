@@ -34,7 +34,7 @@ def redis_cluster():
         yield server
 
 
-def test_redis_cluster():
+def test_clients_follow_a_redis_cluster_to_new_addresses():
     with redis_cluster() as old, redis_cluster() as new, closing(FaultyProxy(old.url.get_secret_value())) as name:
         url = SecretStr(name.url.replace("http", "redis"))
         with (
@@ -60,7 +60,7 @@ def test_redis_cluster():
 
 
 @pytest.mark.filterwarnings("ignore:Unclosed MongoClient")  # a replaced client is left to its remaining users
-def test_mongodb_replica_set():
+def test_clients_follow_a_mongodb_replica_set_to_new_addresses():
     """The only member is known by the address of a proxy, which is then replaced."""
     with scratch_mongo() as direct_url, MongoServer(direct_url) as direct, ExitStack() as proxies:
         address = urlsplit(direct_url.get_secret_value())

@@ -76,7 +76,7 @@ def test_long_values_give_the_same_answers(servers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
-def test_a_kept_history(name, servers):
+def test_a_history_that_was_saved_as_a_regression_test_passes(name, servers):
     assert not check(KEPT[name], servers)["skipped"]
 
 

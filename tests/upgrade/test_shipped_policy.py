@@ -88,14 +88,14 @@ def test_new_installations_get_the_current_policy(env):
     assert policy_in_force(env) == CURRENT
 
 
-def test_a_copy_of_the_shipped_file_is_the_owners(env):
+def test_a_copy_of_the_shipped_policy_counts_as_the_users_own_policy(env):
     env.write_text(OLD_ENV)
     (env.parent / "deployments").mkdir()
     copy = Path(shutil.copy(CURRENT, env.parent / "deployments"))
     assert policy_in_force(env) == copy
 
 
-def test_an_edited_file_of_a_checkout_is_the_owners(tmp_path):
+def test_an_edited_policy_in_a_checkout_counts_as_the_users_own_policy(tmp_path):
     for name in (
         "tiering/__init__.py",
         "tiering/launch.py",

@@ -71,7 +71,7 @@ def phase(market: str, text: str) -> ExchangePhase:
         ("CN", "2024-06-15T06:00:00+08:00", "closed"),
     ],
 )
-def test_exchange_phase(market: str, local: str, expected: str) -> None:
+def test_the_exchanges_local_time_decides_the_trading_phase(market: str, local: str, expected: str) -> None:
     assert phase(market, local) == expected
 
 
@@ -89,7 +89,7 @@ def test_a_market_without_calendar_has_no_sessions() -> None:
         ("2024-06-19T09:20:00+08:00", 600 + 300),
     ],
 )
-def test_ttl_by_session(text: str, seconds: float) -> None:
+def test_ttl_depends_on_the_trading_session(text: str, seconds: float) -> None:
     now = datetime.fromisoformat(text).astimezone(UTC)
     sessions = sessions_for("CN", now)
     assert sessions is not None
@@ -109,7 +109,7 @@ def test_shortest_ttl_wins() -> None:
     assert time_to_live(86400, sessions, closed, 0.3, by_volatility=True) == 300
 
 
-def test_ttl_by_volatility() -> None:
+def test_ttl_depends_on_volatility() -> None:
     assert [volatility_seconds(v) for v in (0.0, 0.1999, 0.20, 0.3999, 0.40, 3.0)] == [900, 900, 300, 300, 60, 60]
     assert volatility_seconds(None) == volatility_seconds(math.nan) == volatility_seconds(math.inf) == 300
 

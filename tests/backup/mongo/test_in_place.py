@@ -129,7 +129,7 @@ def test_recovery_passes_a_time_series_in_the_oplog(site):
 
 
 @slow
-def test_recovery_passes_a_database_that_changed_its_case_in_both_directions(site):
+def test_recovery_handles_a_database_that_was_recreated_with_another_letter_case(site):
     site.client["Crm"].leads.insert_one({"_id": 1})
     site.back_up()
     earlier = site.archive()
@@ -363,6 +363,6 @@ def test_plan_refuses_such_an_entry_in_the_archive_of_an_earlier_release(site):
 
 
 @slow
-def test_campaign(tmp_path):
+def test_random_faults_during_recoveries_in_place_pass_every_check(tmp_path):
     arguments = ["--recoveries", "4", "--seed", str(choose_seed()), "--out", tmp_path / "faults.json"]
     subprocess.run([sys.executable, "-m", "tests.faults.recovery.mongo_in_place", *arguments], check=True, timeout=600)

@@ -116,7 +116,7 @@ def test_user_without_oplog_access_is_told_the_required_role(regions, catalogue)
         take_mongo_backup(catalogue, url_of(regions.ports, "writer"), "main", datetime.now(UTC))
 
 
-def test_a_fence_holds_until_it_is_lifted(regions):
+def test_no_member_can_become_primary_while_writes_are_blocked(regions):
     for _ in range(2):
         regions.east.block_writes()
     for port in regions.ports:

@@ -170,7 +170,7 @@ def test_a_rename_outside_the_backup_is_skipped(replay):
     assert list(replay.contents) == [ORDERS]
 
 
-def test_a_database_with_a_collection_does_not_give_way_to_another_case(server):
+def test_a_database_with_data_is_not_dropped_for_one_whose_name_differs_only_in_case(server):
     with pytest.raises(namespaces.DatabaseCaseTaken):
         namespaces.create_collection(server, "Trading.customers", {})
 

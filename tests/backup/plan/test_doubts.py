@@ -10,7 +10,7 @@ from tiering.backup.plan.restore_errors import parse_failures
     ("history", "suspects"),
     [("??", {}), ("?+?", {}), ("?-?", {0: 1, 2: 1}), ("?+?-", {2: 3}), ("?-?+?", {0: 1})],
 )
-def test_an_untested_backup_follows_the_next_test_restore_or_else_the_last(history, suspects):
+def test_an_untested_backup_is_suspect_if_the_next_or_else_the_last_test_restore_failed(history, suspects):
     outcomes = {str(number): {"+": True, "-": False, "?": None}[mark] for number, mark in enumerate(history)}
     assert find_suspects(outcomes) == {str(number): str(failed) for number, failed in suspects.items()}
 

@@ -46,7 +46,7 @@ def test_a_proven_backup_is_preferred(states, index):
     assert chosen == entries[index].backup
 
 
-def test_another_cluster_does_not_take_the_place():
+def test_long_term_backups_are_kept_for_each_cluster_separately():
     entries = [backup_on(0, incarnation="8"), backup_on(1)]
     assert len(choose_long_term(entries, {BackupPeriod.MONTHLY: 99 * DAY}, NOON)) == 2
 
@@ -100,7 +100,7 @@ def test_a_silent_archive_may_be_a_jump_of_the_clock_also_between_weekly_backups
         ("full: monthly 1 02:00 UTC, retention: 1mo", 62),
     ],
 )
-def test_the_lifetime_that_a_certificate_states(rules, days):
+def test_the_longest_lifetime_of_a_backup_follows_from_the_strategy(rules, days):
     assert longest_lifetime(strategy_of(rules)) == days * DAY
 
 

@@ -51,13 +51,13 @@ def test_a_backup_keeps_the_wal_up_to_its_end_time():
     assert expired([kept], [wal(90, 100), wal(100, 101), wal(119, 120), wal(120, 130)]) == {"90-100", "120-130"}
 
 
-def test_the_window_keeps_a_base_of_each_quality():
+def test_retention_keeps_the_last_base_backup_of_each_verification_state_before_the_window():
     unproven = BackupState.VERIFIED
     entries = [old("a", 6), old("b", 5), old("c", 4), old("d", 3, state=unproven), old("e", 2, parent="c", whole=False)]
     assert expired(entries, [wal(90, 1000)], HOUR) == {"a", "b"}
 
 
-def test_the_window_keeps_a_good_base_and_its_wal_beside_the_base_in_doubt():
+def test_retention_keeps_an_older_good_backup_if_the_newer_one_failed_its_test_restore():
     good = entry("good", 100, 110, hours=-5)
     newer = entry("newer", 300, 310, hours=-3)
     logs = [wal(90, 200), wal(200, 1000)]

@@ -50,5 +50,5 @@ def test_an_unreadable_database_is_not_lost():
     pytest.param(TableStatistics(9 * MB, MB, 9000, 9000, 72_000), id="bloated"),
     pytest.param(TableStatistics(None, MB, 9000, 9000, 0), id="locked"),
 ])  # fmt: skip
-def test_stale_statistics_are_no_loss(statistics):
+def test_outdated_statistics_are_not_reported_as_lost_rows(statistics):
     assert not good_ids(*({"shop": estimate_rows([table])} for table in (ANALYZED, statistics, ANALYZED)))

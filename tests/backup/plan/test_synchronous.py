@@ -15,7 +15,7 @@ def test_a_flush_is_reported_without_standbys_or_by_name(setting):
 
 
 @pytest.mark.parametrize("setting", ["*", '"*"', "FIRST 1 (*)", "west", '"tiering-2"', '"a, tiering"', "tiering2"])
-def test_no_flush_is_reported_in_place_of_another_standby(setting):
+def test_the_archiver_reports_no_flush_where_it_could_count_as_a_synchronous_standby(setting):
     assert not may_report_flush(setting, "tiering")
 
 

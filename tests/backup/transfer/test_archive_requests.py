@@ -178,7 +178,7 @@ def test_idle_watcher_does_not_list_the_archive(world, tmp_path):
     assert costs == [{"listings": 4}] * 2, "the backups, the window, and the archive's end to check and to merge"
 
 
-def test_overtaken_upload_is_no_gap(world, tmp_path):
+def test_an_upload_that_arrives_after_a_later_one_is_not_reported_as_a_gap(world, tmp_path):
     objects = LateObjects(tmp_path)
     catalogue = catalogue_of(objects)
     system_id = read_system_id(world.data)

@@ -98,7 +98,7 @@ def test_a_path_with_spaces_and_chinese_characters(mirror, place, monkeypatch):
     assert_works(directory)
 
 
-def test_no_network(mirror, monkeypatch):
+def test_without_a_network_the_error_names_the_mirror_and_hides_its_secrets(mirror, monkeypatch):
     monkeypatch.setenv("TIERING_SERVERS_MIRROR", f"http://me:s3cret@127.0.0.1:{choose_port(set())}/t/t0ken/conda-forge")
     error = assert_refused(Unavailable, "cannot connect to 127.0.0.1", "TIERING_SERVERS_MIRROR")
     assert "s3cret" not in str(error)

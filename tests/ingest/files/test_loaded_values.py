@@ -43,7 +43,7 @@ def utc(form):
     return f"to_char(ts AT TIME ZONE 'UTC', '{form}')"
 
 
-def test_units(load):
+def test_volume_and_amount_are_converted_from_the_units_in_the_header(load):
     stock = [
         "日期,开盘,收盘,最低,最高,成交量(手),成交金额(万)",
         "2024-03-04,10.00,10.20,9.90,10.30,50000,5050.00",
@@ -62,7 +62,7 @@ def test_units(load):
 
 
 @pytest.mark.slow
-def test_day_of_bar(load):
+def test_a_bar_is_stored_on_the_right_day(load):
     german = [f"Date,{OHLCV}", *(f"2024-03-0{day} 23:00:00+00:00,50.1,50.9,49.8,50.5,1000" for day in (3, 4, 5))]
     found = load(german, "symbol=DEMO market=DE timeframe=1d source=mine", utc("MM-DD HH24"))
     assert found == ["03-04 00", "03-05 00", "03-06 00"]
@@ -74,7 +74,7 @@ def test_day_of_bar(load):
 
 
 @pytest.mark.slow
-def test_two_digit_year(load):
+def test_a_two_digit_year_is_read_in_the_right_century(load):
     days = ["27-Dec-68", "30-Dec-68", "31-Dec-68", "2-Jan-69", "3-Jan-69"]
     lines = ["Date,Open,High,Low,Close", *(f"{day},104.2,105.0,103.9,104.7" for day in days)]
     found = load(lines, "symbol=OLD market=US timeframe=1d source=mine", utc("YYYY-MM-DD"))
@@ -82,7 +82,7 @@ def test_two_digit_year(load):
 
 
 @pytest.mark.slow
-def test_time_as_number(load):
+def test_a_time_written_as_a_number_is_read(load):
     def times(*cells):
         lines = [f"date,time,{OHLCV}", *(f"{cell},70010,70030,70000,70020,12" for cell in cells)]
         return load(lines, "symbol=cu2405 market=CN timeframe=1m source=mine", utc("DD HH24:MI"))
@@ -93,7 +93,7 @@ def test_time_as_number(load):
 
 
 @pytest.mark.slow
-def test_clock_change(load):
+def test_times_at_a_daylight_saving_change_are_converted_or_refused(load):
     def times(day, *clock):
         lines = [f"datetime,{OHLCV}", *(f"2024-{day} {one},10,11,9,10.{n},{n}" for n, one in enumerate(clock, 1))]
         constants = "symbol=DST market=US timeframe=30m source=mine"
@@ -106,7 +106,7 @@ def test_clock_change(load):
 
 
 @pytest.mark.slow
-def test_digits_cut(load):
+def test_no_digit_of_a_price_is_cut_off(load):
     lines = [
         f"date,{OHLCV}",
         "2024-03-04,102.00390625,102.01171875,101.99609375,102.00781250,1500",
@@ -118,7 +118,7 @@ def test_digits_cut(load):
 
 
 @pytest.mark.slow
-def test_binary_text(load, installation):
+def test_parquet_text_that_is_stored_as_bytes_is_decoded(load, installation):
     columns = {"symbol": [b"ACME"] * 2, "date": [date(2024, 3, 4), date(2024, 3, 5)], "close": [10.5, 10.75]}
     pq.write_table(pa.table(columns), installation.directory / "bars", store_schema=False)
     assert load(None, "market=US timeframe=1d source=mine", "symbol") == ["ACME", "ACME"]

@@ -59,7 +59,7 @@ def site(installation):
         yield installation
 
 
-def test_units(site):
+def test_units_in_the_headers_of_ordinary_files_are_applied_or_asked_for(site):
     names = {"日期Date": "ts", "最高High": "high", "最低Low": "low", "收盘Close": "close"}
     names |= {"成交量（万手）Volume(M Shares)": "volume", "成交金额（亿元）Turnover": "amount"}
     write_workbook(site.directory / "file", {"perf": [",".join(names), "20240304,3510,3490,3500,25.5,3.57"]})
@@ -82,7 +82,7 @@ def test_units(site):
 
 
 @pytest.mark.slow
-def test_layouts(site):
+def test_ordinary_file_layouts_load_with_the_suggested_options(site):
     daily = bars("symbol=A market=US timeframe=1d")
     site.write("Date,Close", "230201,10")
     assert "--date-order" in site.refusal(daily)

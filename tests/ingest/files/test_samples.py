@@ -103,7 +103,7 @@ def test_worksheet_of_notes_is_skipped_and_reported() -> None:
     assert table.reader.sheet.notes == ("Read me",)
 
 
-def test_magnitude_suffixes() -> None:
+def test_magnitude_suffixes_of_volumes_are_expanded() -> None:
     rows = read(SAMPLES / "ACME Historical Data.csv", *US)
     assert sorted((row["ts"], row["volume"]) for row in rows) == list(
         zip(DAYS, (1230000, 1000000, 1500000, 2100000, 1890000), strict=True)

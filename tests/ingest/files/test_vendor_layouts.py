@@ -227,7 +227,7 @@ NEWS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", NEWS)
-def test_news(site, layout):
+def test_news_in_each_vendors_layout_is_loaded(site, layout):
     text, fields = NEWS[layout]
     site.load(text, "news")
     assert site.articles() == [{"publish_time": PUBLISHED_AT, "title": "涨", **fields}]

@@ -152,7 +152,7 @@ def test_the_audit_trail_a_filled_cache_and_a_catalog_follow(site, operation, ca
             theirs.load_table(("lake", name)).scan().to_arrow()
 
 
-def test_a_hold_that_only_its_record_has(site, case, before):
+def test_each_operation_respects_a_hold_that_the_ledger_has_lost(site, case, before):
     with site.stores() as stores:
         for name in site.datasets:
             TieredNotes(stores, stores.policies.dataset(name)).hold_outside_ledger()
@@ -167,7 +167,7 @@ def test_a_hold_that_only_its_record_has(site, case, before):
         assert error == ""
 
 
-def test_an_open_erasure(site, case, before):
+def test_each_operation_runs_or_is_refused_as_declared_during_an_open_erasure(site, case, before):
     with site.stores() as stores:
         open_erasure(stores, request_for("carl"))
 
@@ -181,7 +181,7 @@ def test_an_open_erasure(site, case, before):
     assert site.read() == {key: value for key, value in expected.items() if "carl" not in key}
 
 
-def test_diverged_stores(site, case, before):
+def test_each_operation_runs_or_is_refused_as_declared_while_the_stores_diverge(site, case, before):
     diverge(site)
     actions = list_actions(site)
     shared_stores = site.read_shared_stores()
@@ -206,7 +206,7 @@ def staging(stack, site, before, tmp_path):
         cursor.execute(f"DROP DATABASE {original}_staging WITH (FORCE)")
 
 
-def test_a_staging_copy(site, case, staging):
+def test_each_operation_runs_or_is_refused_as_declared_on_a_staging_copy(site, case, staging):
     shared_stores = site.read_shared_stores()
     actions = list_actions(staging)
 
@@ -218,7 +218,7 @@ def test_a_staging_copy(site, case, staging):
         assert set(list_actions(staging)[len(actions) :]) <= {"columns"}  # its table has another identity
 
 
-def test_a_lost_lock(site, operation, case, before):
+def test_each_operation_behaves_as_declared_when_it_loses_its_lock(site, operation, case, before):
     site.sql(LOSE_LOCKS, {"first_table": "audit" if operation.audit else "%"})
 
     error = case.apply(site)

@@ -39,7 +39,7 @@ def runs(*units, every=1.0):
     ],
     ids=["daily", "hourly units", "one year", "monthly", "weekly runs", "after an outage", "two weeks after many"],
 )
-def test_units_that_came_due_are_no_excess(unit, expiries):
+def test_units_that_expire_on_schedule_are_not_an_unusual_expiry(unit, expiries):
     assert not list(find_excess_expiries(expiries, parse_span(unit), WEEKS))
 
 
@@ -47,12 +47,12 @@ def test_units_that_came_due_are_no_excess(unit, expiries):
     ("unit", "expiries", "units"),
     [("1y", runs(2), 2), ("1y", runs(1, 1, 1, every=0.01), 3), ("1d", runs(*[2] * 10), 20), ("1d", runs(1, 1, 30), 32)],
 )
-def test_an_excess_is_summed_over_the_runs_of_two_weeks(unit, expiries, units):
+def test_unusual_expiries_are_summed_over_the_runs_of_two_weeks(unit, expiries, units):
     found = next(find_excess_expiries(expiries, parse_span(unit), WEEKS))
     assert (found.at, found.units, found.row_count) == (expiries[0].at, units, 10 * units)
 
 
-def test_the_share_is_that_of_rows_or_of_units():
+def test_the_expired_share_is_measured_in_rows_or_else_in_units():
     assert (
         expired_share(ExpiryRun(NOW, 1, 50), ExpiryRun(NOW, 9, 50))
         == expired_share(ExpiryRun(NOW, 5, 0), ExpiryRun(NOW, 5, 0))

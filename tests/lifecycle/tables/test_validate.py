@@ -131,7 +131,7 @@ CASES = (((1, -2, -3, 0), True), ((1, -2, -3, -1), False), ((1, "NaN", 3, 1), Fa
     ("kind", "amounts", "is_good"),
     [(kind, *validated) for kind in KINDS for validated in CASES if kind != "integer" or "NaN" not in validated[0]],
 )
-def test_precheck_of_each_numeric_type(
+def test_the_precheck_agrees_with_the_full_check_for_each_numeric_type(
     connection: Connection, kind: str, amounts: tuple[object, ...], is_good: bool
 ) -> None:
     of = dataset(key=("symbol", "ts"), suite="financial_statements")

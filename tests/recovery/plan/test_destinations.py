@@ -36,7 +36,7 @@ def choose(incident, stores=(), into=None, **health):
         ("performance_degradation", {"mongodb": EMPTY}, POSTGRESQL),
     ],
 )
-def test_destinations(incident, arguments, expected):
+def test_each_kind_of_incident_gets_its_default_destinations(incident, arguments, expected):
     chosen = choose(incident, **arguments)
     assert chosen.into == expected
     assert chosen.is_side_copy == (incident == "performance_degradation")

@@ -25,7 +25,7 @@ OBJECTIVES = parse_objectives(TEXT, "policies.yaml")
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 
 
-def test_shipped_objectives() -> None:
+def test_the_shipped_policy_has_the_specified_recovery_objectives() -> None:
     found = {one.tier: (set(map(str, one.components)), one.rto, one.rpo) for one in OBJECTIVES.tiers}
     minutes = {n: timedelta(minutes=n) for n in (1, 15, 60, 240)}
     assert found == {
@@ -89,7 +89,7 @@ def test_every_component_has_a_probe() -> None:
         assert {probe.component for probe in tier.probes} == set(tier.components)
 
 
-def test_seeds_reach_every_store_of_a_partial_outage() -> None:
+def test_each_store_is_the_failed_one_of_a_partial_outage_for_some_seed() -> None:
     objective = OBJECTIVES.of(1)
     failed = {drills.scope_of(objective, Incident.PARTIAL_OUTAGE, Recovery.PARTIAL, seed).failed for seed in range(40)}
     assert failed == {(StoreName.POSTGRESQL,), (StoreName.REDIS,)}
@@ -110,7 +110,7 @@ def test_points_are_the_latest_a_random_and_the_oldest_common_time() -> None:
     assert points[1] != drills.choose_points(windows, 8)[1]
 
 
-def test_no_point_lies_in_a_hole_of_any_store() -> None:
+def test_no_recovery_point_is_chosen_in_a_gap_of_any_stores_archive() -> None:
     hours = [NOON + timedelta(hours=number) for number in range(8)]
     holes = ((hours[0], hours[2]), (hours[3], hours[4]), (hours[5], hours[7]))
     windows = [

@@ -27,7 +27,7 @@ def measured(uses: list[float], nodes: int, every: timedelta = MINUTE) -> list[S
     return [Sample(NOW - every * (len(uses) - 1 - place), use, nodes) for place, use in enumerate(uses)]
 
 
-def test_random_series() -> None:
+def test_scaling_rules_hold_for_random_series_of_measurements() -> None:
     print(f"seeds {SEED} to {SEED + SERIES - 1}")
     assert not [result for seed in range(SEED, SEED + SERIES) if (result := violation(seed))]
 
@@ -49,7 +49,7 @@ def test_random_series() -> None:
         ([0.7], 14, Action.STAY),
     ],
 )
-def test_default_thresholds(uses: list[float], nodes: int, action: Action) -> None:
+def test_default_thresholds_scale_out_scale_in_or_do_nothing(uses: list[float], nodes: int, action: Action) -> None:
     decision = decide_scaling(measured(uses, nodes), REDIS, ScalingState(nodes), NOW)
     assert decision.action is action, decision
     assert decision.nodes - nodes == {Action.OUT: 1, Action.IN: -1, Action.STAY: 0}[action]

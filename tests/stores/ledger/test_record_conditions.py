@@ -201,14 +201,14 @@ def stubs(database):
     return tables
 
 
-def test_a_stub_ends_alone_and_can_be_trimmed_again(stubs):
+def test_ending_one_stub_keeps_the_others_and_its_documents_can_be_trimmed_again(stubs):
     assert stubs.names("bars") == [SECOND_STUB]
     assert FIRST_STUB in stubs.names("news")
     stubs.add_packed("bars", {FIRST_STUB: (UNIT.end, b"")})
     assert FIRST_STUB in stubs.names("bars")
 
 
-def test_a_dump_needs_the_stubs_of_its_time(stubs, database):
+def test_the_ledger_lists_the_stubs_that_existed_at_the_time_of_a_dump(stubs, database):
     database.run("UPDATE tiering.stub SET ended_at = %s", UNIT.end)
     times = (UNIT.begin - TICK, UNIT.begin, UNIT.end - TICK, UNIT.end)
     assert [len(stubs.names("bars", at)) for at in times] == [0, 2, 2, 0]

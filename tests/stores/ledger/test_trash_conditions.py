@@ -93,7 +93,7 @@ def test_a_copy_is_identified_by_store_and_location(ledger, database, change, op
     assert not database.call(trash.is_in_trash, "hot", "old")
 
 
-def test_a_cancelled_move_leaves_trash_that_no_move_has_superseded(ledger, database):
+def test_the_trash_of_a_cancelled_move_does_not_count_as_superseded(ledger, database):
     ledger.add_trash(ledger.add_move("SEALED", "delete"), "cancelled")
     ledger.add_trash(ledger.add_move(), "committed")
     database.call(takeover.cancel_move, UNIT)

@@ -115,7 +115,7 @@ def test_a_range_has_exactly_the_units_that_overlap_it(ledger, database):
     ]
 
 
-def test_an_open_move_extends_the_horizon(ledger, database):
+def test_an_open_move_counts_towards_the_end_of_the_moved_time_ranges(ledger, database):
     ledger.add_unit(EARLIER)
     ledger.add_unit()
     assert database.call(table_evidence.read_horizon, "events") == UNIT.end
@@ -150,7 +150,7 @@ def test_a_superseded_document_is_hidden_only_in_its_own_unit(database):
 
 
 @pytest.mark.parametrize("copy", ["unit", "move", "trash"])
-def test_any_copy_keeps_its_time_zone(ledger, database, copy):
+def test_a_time_zone_cannot_change_while_any_copy_was_made_with_it(ledger, database, copy):
     field = TimeField("at", TimeFormat.ISO, "Asia/Shanghai")
     {"unit": ledger.add_unit, "move": lambda: ledger.add_move("COPIED"), "trash": ledger.add_trash}[copy]()
     database.call(time_formats.put_format, UNIT, field)

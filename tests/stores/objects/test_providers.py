@@ -118,7 +118,7 @@ def test_no_row_moves_to_a_store_that_install_has_not_accepted(fresh_settings, l
         site.tier()
 
 
-def test_versioning_ends_create_only_writes_at_oss_and_listings_at_google(settings, monkeypatch):
+def test_the_probe_finds_what_versioning_breaks_at_oss_and_at_google(settings, monkeypatch):
     bucket = made(on_seaweed(settings), versioned=True)
     with stand_in("gcs", settings, monkeypatch) as url, pytest.raises(errors.Unsupported, match="listings of versions"):
         probe_bucket(replace(bucket, endpoint_url=url))

@@ -416,7 +416,7 @@ def test_rows_outlive_the_embedded_lake_once_they_are_brought_back_as_advised(em
 
 
 @slow
-def test_backups_go_on_while_the_database_is_down_but_not_those_of_a_copy(production, stack):
+def test_while_the_database_is_down_the_original_takes_backups_and_a_copy_does_not(production, stack):
     staging = production.other_database("staging", is_copy=True)
     names = [parse_dsn(site.setting("hot_pg_url"))["dbname"] for site in (production, staging)]
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:

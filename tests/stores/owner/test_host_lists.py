@@ -29,7 +29,7 @@ def stores(module_settings):
         pytest.param("localhost:1,localhost:2", "127.0.0.1:1", False, id="an unknown host responds"),
     ],
 )
-def test_the_owner_after_a_switchover(stores, known_hosts, more_hosts, is_owner):
+def test_a_database_is_still_recognized_as_the_owner_after_a_switchover(stores, known_hosts, more_hosts, is_owner):
     with socket.create_server(("127.0.0.1", 0)) as running:
         ledger = stores.warm
         facts = read_facts(ledger, ledger)

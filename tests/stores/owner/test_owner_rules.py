@@ -54,7 +54,7 @@ def test_many_passing_addresses_do_not_displace_the_first():
     assert (addresses[0], addresses[-1], len(addresses)) == ("db:5432", "tunnel:99", 33)
 
 
-def test_a_newer_claim_fences_unless_this_running_server_made_it():
+def test_a_newer_claim_is_refused_unless_this_running_server_made_it():
     assert refusal_kind(stored=replace(CLAIM, epoch=3, token="new")) is None
     twin = replace(OWNER, **RESTARTED)
     for epoch in (2, 3):

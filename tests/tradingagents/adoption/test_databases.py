@@ -124,7 +124,7 @@ def test_each_layout_is_found_and_another_application_is_not(server, platform, u
     assert roles(platform) == {MAIN: "shared", usage: "shared", users: "live"}
 
 
-def test_a_migration_and_its_rollback_are_followed_but_two_in_use_are_a_question(server, platform):
+def test_a_migration_and_its_rollback_are_followed_but_two_databases_in_use_are_undecided(server, platform):
     server.add_trader(MAIN)
     assert roles(platform) == {MAIN: "live"}
     server.migrate(MAIN, NEW)
@@ -143,7 +143,7 @@ def test_a_migration_and_its_rollback_are_followed_but_two_in_use_are_a_question
     assert roles(platform) == {MAIN: "other", NEW: "live"}
 
 
-def test_a_declined_copy_is_a_question_again_once_the_platform_moves_to_it(server, platform):
+def test_a_declined_database_is_undecided_again_once_the_platform_uses_it(server, platform):
     server.add_trader(MAIN)
     server.migrate(MAIN, NEW)
     server.use(MAIN)

@@ -123,7 +123,7 @@ def test_bar_without_an_amount_has_the_units_of_its_batch():
     assert converted(documents)[0] == (10**6, None, "tushare-unadjusted")
 
 
-def test_daily_syncs_need_no_memory():
+def test_daily_syncs_leave_no_batch_decisions_to_remember():
     documents = [quote("akshare", 0, 20.0, 1e4, 2e7, written=AT + timedelta(days=day)) for day in range(50)]
     assert decide_batches(lambda: bars_in(documents)) == {}
 

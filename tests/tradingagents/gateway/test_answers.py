@@ -205,7 +205,7 @@ def test_concurrent_clients_and_trims_lose_no_update(world: GatewayWithTwin) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
-def test_after_bringing_everything_back_the_gateway_can_go(world: GatewayWithTwin, is_running: bool) -> None:
+def test_the_gateway_can_be_removed_after_all_documents_are_recalled(world: GatewayWithTwin, is_running: bool) -> None:
     assert api.scheduled_collections(world.settings) == []
     world.trim(BARS)
     assert api.scheduled_collections(world.settings) == [f"{APP}.{BARS}"]

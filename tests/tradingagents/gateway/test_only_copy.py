@@ -103,7 +103,7 @@ def test_one_missing_original_makes_only_itself_unreadable(world: GatewayWithTwi
     world.same(contents)
 
 
-def test_a_stub_has_nothing_for_each_of_consecutive_documents(empty: GatewayWithTwin) -> None:
+def test_a_stub_does_not_grow_with_the_number_of_consecutive_documents(empty: GatewayWithTwin) -> None:
     ids = [bson.ObjectId(f"{1003 + number:024x}") for number in range(1001)]
     for database in (empty.direct, empty.twin):
         days = (f"{NOW - timedelta(days=2000 - number):%F}" for number in range(len(ids)))

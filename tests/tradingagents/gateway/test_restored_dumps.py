@@ -234,7 +234,7 @@ def test_a_rebuild_gives_up_a_lost_original_only_when_told_to(world, site) -> No
 
 @pytest.mark.slow
 @OWN_STORES
-def test_the_record_names_no_person_and_does_not_grow(empty: GatewayWithTwin, site: Installation) -> None:
+def test_the_record_of_stubs_names_no_person_and_does_not_grow(empty: GatewayWithTwin, site: Installation) -> None:
     people = ("user-0000", "user-0001")
     empty.direct[POSTS].insert_many(
         document_of(POSTS, number, step) | {"_id": f"{name}/{step}", "symbol": name}

@@ -44,7 +44,7 @@ def test_damaged_messages_are_refused_or_analysed() -> None:
     assert min(counts["refused"], counts["analysed"]) > 500
 
 
-def test_an_ambiguous_command_reaches_everything() -> None:
+def test_an_ambiguous_command_is_assumed_to_read_every_document() -> None:
     def reach(*parts: dict[str, object], **sequences: bytes) -> object:
         body = sized(b"".join(bson.encode(part)[4:-1] for part in (*parts, {"$db": "d"})) + b"\0")
         return reach_of(codec.command_of(wire.WireMessage(0, 0, wire.OP_MSG, 0, b"", body, sequences)), CATALOG)
