@@ -20,7 +20,7 @@ class RangeGroup:
 
     Attributes:
         first, last: The numbers of the first and last range. `tags` and `slots` are those two ranges' hash tags and
-        slots.
+            slots.
         keys: The number of keys in all the ranges.
     """
 

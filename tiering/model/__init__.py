@@ -246,7 +246,7 @@ class Dataset:
         schema: The SQL file that creates the hot table, relative to the policy file, if any.
         index: The declared document fields that are indexed together with the time field.
         table, collection: The application's existing `schema.name` or collection. Empty if it is named after the
-        dataset.
+            dataset.
         table_key: The key as written in the policy file, if that lacks the time column, which `key` then adds.
         parent, children: The related datasets whose rows are moved together. `parent.children` is left empty.
         acknowledge: The risks that the user has accepted, such as a DELETE trigger that treats moved rows as deleted.

@@ -28,7 +28,7 @@ class Definition:
         subject: The column that identifies a person. It is only set for a child dataset, which inherits it too.
         key: The key columns as written in the policy file. Empty for append-only tables and for MongoDB collections.
         time_format, time_zone: How a table's times are encoded. For collections, these may be widened later, so they
-        are recorded per time range instead.
+            are recorded per time range instead.
         fields: The (name, path, type) of each declared document field, in the order of the Iceberg field IDs.
     """
 

@@ -84,7 +84,7 @@ class TrainingResult:
         refusal: The reason why the new model was not deployed. It is empty if the model was deployed.
         scores: The model's precision on the held-out days, or None if there was too little data to train.
         model, habits: The S3 keys of the model and of the read statistics that are in effect, or empty. The model may
-        be from an earlier run.
+            be from an earlier run.
         until: The first day that the read statistics do not include.
     """
 

@@ -49,7 +49,7 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
 
     Raises:
         NotOwner, NotReconciled: This database's Iceberg metadata may be outdated, as in a staging copy or after a
-        restore.
+            restore.
     """
     catalog = _open_catalog(stores, catalog_name, namespace)
     marks.require_reconciled(stores, "lake register", needs=[LAKE])

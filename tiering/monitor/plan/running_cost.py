@@ -28,7 +28,7 @@ class RunningCost:
     Attributes:
         backup_bytes: The size of the backups and the WAL and oplog archives that are stored in a bucket.
         requests_idle, requests_busy: The cost of S3 requests if the applications never commit, and if they commit all
-        the time.
+            the time.
     """
 
     backup_bytes: int = 0
