@@ -152,8 +152,8 @@ def test_external_postgresql_is_unsupported(running: Stack, want: Want) -> None:
 def test_the_scale_command_plans_and_applies_a_number_of_replicas(
     running: Stack,
     want: Want,
-    run: Run,
-    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+    run: Run,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name, value in environment(want("")).items():
         monkeypatch.setenv(name, value)
