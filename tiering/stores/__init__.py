@@ -1,6 +1,7 @@
-"""Drivers and codecs that several features share.
+"""Shared code for accessing PostgreSQL, MongoDB, Redis and S3, and for converting their data formats.
 
-`opening.py` opens the stores from the settings; read it first. `postgres/`, `mongo/`, `redis/` and `objects/` wrap the
-drivers and map their errors. `ledger/`, `warm/` and `lake/` hold the lifecycle's state and tiers. `arrow/`, `bson/` and
-`parquet/` are codecs, and `native/` supports their numba kernels.
+Start with `opening.py`, which creates the clients from the settings. `postgres/`, `mongo/`, `redis/` and `objects/`
+wrap the drivers and translate their errors. `ledger/` manages Tiering's metadata tables, `warm/` the warm tier, and
+`lake/` the Iceberg tables on S3. `arrow/`, `bson/` and `parquet/` encode and decode data, and `native/` supports their
+functions that are compiled with Numba.
 """

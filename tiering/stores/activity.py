@@ -1,7 +1,7 @@
-"""Record a flow run's store calls and sessions for its watchdog (`tiering/monitor/watchdog.py`).
+"""Track a flow run's database and S3 calls, so that the watchdog can tell whether the run is hanging.
 
-The adapters report each call that succeeds, and `postgres/sessions.py` each connection. Outside a flow run, nothing is
-recorded.
+The storage clients report each successful call, and `postgres/sessions.py` reports each new connection. Nothing is
+recorded outside a flow run. The watchdog is in `tiering/monitor/watchdog.py`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from weakref import WeakKeyDictionary, WeakSet
 
 @dataclass(eq=False)
 class RunActivity:
-    """The store calls and PostgreSQL sessions of one run in this process.
+    """The signs of progress of one flow run in this process, which a watchdog uses to detect a hanging run.
 
     Attributes:
-        other_threads: threads that are older than the run and have run none of its steps. Their work is not the run's.
-        calls: the number of calls that have succeeded. Only its changes matter, so it needs no lock.
-        sessions: the run's PostgreSQL sessions, by connection.
-        is_stopped: the watchdog has stopped the run, which may open no more connections.
+        other_threads: Threads that existed before the run and have not executed any of its steps. Their calls are not
+            counted.
+        calls: The number of successful database and S3 calls. No lock is needed, because the watchdog only looks for a
+            change.
+        sessions: The run's PostgreSQL sessions, by connection.
+        is_stopped: Whether the watchdog has stopped the run. A stopped run may not open new connections.
     """
 
     other_threads: WeakSet[threading.Thread] = field(default_factory=lambda: WeakSet(threading.enumerate()))
@@ -49,13 +51,13 @@ def find_thread_activities() -> list[RunActivity]:
 
 
 def record_store_call() -> None:
-    """Record that a call to a store has succeeded."""
+    """Count a successful database or S3 call, so that the watchdog sees that the flow run is making progress."""
     for activity in find_thread_activities():
         activity.calls += 1
 
 
 def ignore_this_thread() -> None:
-    """Stop counting this thread's store calls as the activity of a flow run.
+    """Stop counting this thread's database and S3 calls as progress of a flow run.
 
     Use this in a thread that makes calls on a timer, because such calls continue even while the run hangs.
     """

@@ -1,7 +1,8 @@
-"""Every PostgreSQL advisory lock that Tiering takes.
+"""The names and keys of all PostgreSQL advisory locks that Tiering uses.
 
-The keys are released: processes of two releases must exclude each other during an upgrade, so a key never changes.
-Backups and regions must work without PostgreSQL, and have leases in a bucket (backup/lease.py, regions/lease.py).
+Never change a key: during an upgrade, processes of the old and the new release must use the same locks. Backups and
+regional failover must work without PostgreSQL, so they use leases in an S3 bucket instead (`backup/lease.py` and
+`regions/lease.py`).
 """
 
 from __future__ import annotations
@@ -9,7 +10,10 @@ from __future__ import annotations
 from enum import StrEnum
 
 LEASE_SPACE = 0x7 << 28
-"""The first key of a move's lease, chosen to avoid applications' locks. The second is the move id."""
+"""The first half of the advisory lock key that protects a move. The second half is the move's ID.
+
+The value was chosen to avoid collisions with applications' locks.
+"""
 
 LAKE_CATALOG_KEY = 0x7469_6572_6C61_6B65
 """Serialises the creation of the Iceberg catalog's tables. It spells "tierlake"."""

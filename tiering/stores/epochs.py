@@ -1,14 +1,15 @@
-"""Implement leases, which are locks stored in a bucket, for backups and regions.
+"""Implement leases (locks that expire) as objects in a bucket, for backups and regional failover.
 
-The subject is what a lease protects. Each new holder starts a numbered epoch, which consists of these objects:
+Each new holder of a lease starts a numbered term, called an epoch. An epoch consists of these objects, where the
+subject is the name of the thing that is locked:
 
-    lease/<subject>/<epoch>/held              the holder
-    lease/<subject>/<epoch>/beat-<name>       a renewal; earlier ones are deleted
+    lease/<subject>/<epoch>/held              identifies the holder
+    lease/<subject>/<epoch>/beat-<name>       records a renewal; earlier renewals are deleted
     lease/<subject>/<epoch>/knock-<token>     a temporary object whose timestamp gives the bucket's current time
-    lease/<subject>/<epoch>/closed            the epoch was closed by its holder or its successor
+    lease/<subject>/<epoch>/closed            says that the holder or the next holder has ended the epoch
 
-Objects are never overwritten, so every race has one winner and a closed epoch never reopens. Ages are differences
-between two timestamps of the bucket, so the clocks of the clients do not matter.
+Objects are never overwritten, so every race has one winner and a closed epoch never reopens. Only the bucket's
+timestamps are compared, so the clients' clocks do not matter.
 
 The rules for taking over a lease are in `backup/lease.py` and `regions/lease.py`.
 """
@@ -58,20 +59,21 @@ class RecordStore(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class EpochState:
-    """A snapshot of the objects that make up one epoch of a lease.
+    """The state of one holder's term (epoch) of a lease, as read from the bucket that stores the lease.
 
     Attributes:
-        objects: the write time of each, by its name within the epoch; without knocks.
-        now: the bucket's clock.
+        objects: The time at which each of the epoch's objects was written, by name. Temporary objects are left out.
+        now: The current time according to the bucket.
     """
 
     objects: dict[str, datetime]
     now: datetime
 
     def time_since_renewal(self) -> timedelta | None:
-        """Return the time since the lease was last taken or renewed; None if it never was.
+        """Return the time since the lease was last acquired or renewed, or None if it was never acquired.
 
-        A renewal after the closing does not count: the holder checks after each one and finds the epoch closed.
+        A renewal that was written after the lease was closed is ignored. The holder checks after every renewal, so it
+        knows that it has lost the lease.
         """
         renewals = [at for name, at in self.objects.items() if name == HELD or name.startswith(BEAT)]
         if not renewals:
@@ -82,10 +84,10 @@ class EpochState:
 
 @dataclass(frozen=True)
 class EpochLog:
-    """Reads and writes the epochs of the lease on one subject.
+    """Reads and writes the objects that make up one lease in a bucket. Each holder's term is a numbered epoch.
 
     Attributes:
-        hint: the remedy in `LeaseHeld` errors.
+        hint: The advice to show in `LeaseHeld` errors.
     """
 
     records: RecordStore
@@ -93,11 +95,14 @@ class EpochLog:
     hint: str
 
     def epoch_prefix(self, epoch: int) -> str:
-        """Return the key prefix of an epoch."""
+        """Return the key prefix of the objects that belong to one holder's term (epoch) of the lease."""
         return f"{LEASES}{self.subject}/{epoch:010d}/"
 
     def newest_epoch(self) -> tuple[int, dict[str, datetime]]:
-        """Return the newest epoch and the write times of its objects, by name; (0, {}) if there is none."""
+        """Return the number of the lease's latest term (epoch), and the write time of each of its objects by name.
+
+        Return `(0, {})` if the lease has never been acquired.
+        """
         epochs: dict[int, dict[str, datetime]] = {}
         for stat in self.records.list_objects(f"{LEASES}{self.subject}/"):
             _, epoch, name = stat.key.rsplit("/", 2)
@@ -106,7 +111,9 @@ class EpochLog:
         return newest, epochs.get(newest, {})
 
     def read_state(self, epoch: int) -> EpochState:
-        """Read an epoch's objects and the bucket's clock."""
+        """List the objects of one term (epoch) of the lease, and get the bucket's current time by writing a temporary
+        object.
+        """
         probe_key = f"{self.epoch_prefix(epoch)}{_PROBE}{secrets.token_hex(8)}"
         self.records.put(probe_key, b"")
         # List after the knock: if this process is paused in between, the holder appears more recent, never older.
@@ -117,10 +124,12 @@ class EpochLog:
         return EpochState(objects, write_times[probe_key])
 
     def acquire_epoch(self, epoch: int, owner: str, since: datetime, token: str, process: str = "") -> int:
-        """Become the holder of an epoch. `process` lets a successor on the same machine see that the holder has died.
+        """Acquire the lease under the given epoch number, and return that number.
+
+        `process` identifies the caller, so that another process on the same machine can tell when the holder has died.
 
         Raises:
-            LeaseHeld: another process holds it.
+            LeaseHeld: Another process acquired the lease first.
         """
         record = json.dumps({"owner": owner, "since": since.isoformat(), "token": token, "process": process}).encode()
         if not self.put_once(epoch, HELD, record, token):
@@ -132,14 +141,13 @@ class EpochLog:
         return epoch
 
     def close(self, epoch: int, token: str) -> bool:
-        """Close an epoch; return False if another process closed it."""
+        """End one holder's term (epoch) of the lease. Return False if another process has already ended it."""
         return self.put_once(epoch, CLOSED, json.dumps({"token": token}).encode(), token)
 
     def put_once(self, epoch: int, name: str, data: bytes, token: str) -> bool:
-        """Create an epoch's object unless it exists, and return whether this caller is its writer.
+        """Create one of the lease's objects unless it exists, and return whether the caller was the one who wrote it.
 
-        An existing object that contains `token` counts as the caller's: an earlier attempt wrote it, but the response
-        was lost.
+        If the existing object contains `token`, it counts as the caller's own write whose response was lost.
         """
         try:
             self.records.put(self.epoch_prefix(epoch) + name, data)
@@ -148,13 +156,13 @@ class EpochLog:
             return bool(token) and self.read(epoch, name).get("token") == token
 
     def read(self, epoch: int, name: str) -> dict[str, object]:
-        """Return one of an epoch's records."""
+        """Read one of the lease's JSON objects, such as `held`, for the given epoch number."""
         key = self.epoch_prefix(epoch) + name
         record = parse_json(self.records.read(key), "lease", key)
         return record if isinstance(record, dict) else {}
 
     def write_renewal(self, epoch: int, name: str) -> None:
-        """Write a renewal.
+        """Renew the lease by writing an empty object, whose timestamp shows that the holder is still alive.
 
         Raises:
             AlreadyExists: the name is taken.
@@ -162,7 +170,7 @@ class EpochLog:
         self.records.put(f"{self.epoch_prefix(epoch)}{BEAT}{name}", b"")
 
     def delete_renewals(self, epoch: int, names: Iterable[str]) -> None:
-        """Delete renewals that a newer one has superseded."""
+        """Delete the objects that recorded earlier renewals of the lease."""
         if old_keys := [f"{self.epoch_prefix(epoch)}{BEAT}{name}" for name in names]:
             self.records.discard(old_keys)
 
@@ -172,7 +180,7 @@ class EpochLog:
 
 
 def past_epoch_names(records: RecordStore, before: datetime) -> list[str]:
-    """List the objects of superseded epochs that ended before `before`; they can be deleted."""
+    """List the lease objects that can be deleted, because they belong to earlier holders and predate `before`."""
     newest: dict[str, int] = {}
     objects: list[tuple[str, int, ObjectStat]] = []
     for stat in records.list_objects(LEASES):

@@ -1,7 +1,7 @@
-"""Block an operation's writes after it loses a lock, and record what the operation has written.
+"""Stop an operation from writing after it has lost a lock, and track whether the operation has written anything.
 
-The adapters call the fence before each commit in PostgreSQL and each write to MongoDB or a bucket, so no operation can
-forget it. lifecycle/operations/ registers the operations.
+The storage clients run this check before every PostgreSQL commit and every write to MongoDB or S3, so an operation
+cannot forget it. `lifecycle/operations/` registers the running operations.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ class RunningOperation:
     lost_lock: errors.StoreUnavailable | None = None
 
     def require_locks(self) -> None:
-        """Raise StoreUnavailable if a lock was lost, as by a restart of the server."""
+        """Raise StoreUnavailable if the operation has lost one of its locks, for example because PostgreSQL
+        restarted.
+        """
         if not all(is_held() for is_held in self.lock_checks):
             cause = "the operation stopped because its lock was lost when the database connection closed"
             self.lost_lock = errors.StoreUnavailable(self.name, self.subject, cause, "Run the command again.")
@@ -33,7 +35,7 @@ class RunningOperation:
 
 
 class WriteFence:
-    """Tracks the operations running on one set of stores, in any thread, and checks their locks before a write."""
+    """Tracks the running operations of all threads, and checks before each write that they still hold their locks."""
 
     def __init__(self) -> None:
         self.running: list[RunningOperation] = []
@@ -44,12 +46,15 @@ class WriteFence:
         return any(operation.watches_writes for operation in tuple(self.running))
 
     def admit_write(self) -> None:
-        """Mark each running operation as having written. Raise StoreUnavailable if an operation has lost a lock."""
+        """Check before a write that every running operation still holds its locks, and note that each has written.
+
+        Raise StoreUnavailable if an operation has lost a lock.
+        """
         for operation in tuple(self.running):
             operation.require_locks()
             operation.has_written = True
 
     def note_lake_commit(self, table: str) -> None:
-        """Note that a lake table is getting new metadata."""
+        """Record in every running operation that this Iceberg table is being changed."""
         for operation in tuple(self.running):
             operation.lake_tables.add(table)

@@ -1,4 +1,4 @@
-"""Hints that the errors of several packages share."""
+"""Advice texts that are shown in the error messages of several packages."""
 
 FAULT_HINT = "This is probably a fault in Tiering. Please report it with this message."
 RETRY_HINT = "Scheduled runs retry automatically. If you ran a command, run it again."

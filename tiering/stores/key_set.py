@@ -1,4 +1,4 @@
-"""A set of byte strings of any size, in bounded memory: for the `_id`s of a unit, or their hashes."""
+"""A set of byte strings that spills to disk, for large numbers of MongoDB `_id` values or their hashes."""
 
 from __future__ import annotations
 

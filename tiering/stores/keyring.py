@@ -61,11 +61,11 @@ class Keyring:
         return key_id + _record_cipher(key).encrypt(data, [name.encode()])
 
     def decrypt(self, body: bytes, name: str) -> bytes:
-        """The inverse of `encrypt`.
+        """Decrypt and authenticate a small record that `encrypt` produced.
 
         Raises:
-            KeyMissing: its key is not in the keyring.
-            CorruptCopy: it fails authentication under this name.
+            KeyMissing: The key that encrypted the record is not configured.
+            CorruptCopy: The record is damaged, or was encrypted under a different name.
         """
         try:
             return _record_cipher(self.find(body[:_ID_BYTES], name)).decrypt(body[_ID_BYTES:], [name.encode()])

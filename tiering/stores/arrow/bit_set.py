@@ -1,4 +1,4 @@
-"""A set of integers below a limit, in one bit each."""
+"""A compact set of non-negative integers that uses one bit per possible value."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ class BitSet:
         np.bitwise_or.at(self._bytes, numbers >> 3, (1 << (numbers & 7)).astype(np.uint8))
 
     def mask(self, numbers: Any) -> pa.BooleanArray:
-        """Return for each number whether the set has it."""
+        """Return a boolean array that says, for each of the numbers, whether it is in the set."""
         return boolean_array((self._bytes[numbers >> 3] >> (numbers & 7)) & 1)

@@ -47,7 +47,11 @@ def validity_bitmap(valid: Any) -> pa.Buffer | None:
 
 
 def numpy_values(array: pa.Array, dtype: Any = None) -> Any:
-    """View the values of a fixed-width array, including those masked as null. Unsigned values appear as signed."""
+    """Return the values of a fixed-width Arrow array as a NumPy array, without copying them.
+
+    Null entries are included, with whatever bytes the buffer holds for them. Unsigned values are read as signed by
+    default.
+    """
     width = array.type.bit_width // 8
     floats = {4: np.float32, 8: np.float64}
     kind = dtype or (floats[width] if pa.types.is_floating(array.type) else np.dtype(f"i{width}"))

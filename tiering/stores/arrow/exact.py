@@ -1,6 +1,7 @@
-"""Format and parse the `_exact` column (`model.EXACT_COLUMN`) of the lake's Parquet files.
+"""Format and parse the `_exact` column, which Tiering adds to each Parquet file of the cold tier.
 
-This column stores values that their own typed column cannot hold, such as an infinite date, in PostgreSQL's text form.
+Some PostgreSQL values, such as an infinite date, do not fit their Parquet type. The `_exact` column preserves these
+values in PostgreSQL's text format.
 """
 
 from __future__ import annotations
@@ -25,7 +26,11 @@ _TIMESTAMP = re.compile(r"(\d{4,6}-\d\d-\d\d) (\d\d):(\d\d):(\d\d)(?:\.(\d{1,6})
 
 
 def format_exact_value(kind: Kind, raw: int) -> str:
-    """Format a special value as PostgreSQL does. `raw` is its wire form: the sign word of a numeric, or the integer."""
+    """Return PostgreSQL's text for a value that Parquet cannot store, such as a numeric NaN or an infinite date.
+
+    `raw` comes from PostgreSQL's binary format. It is the sign field of a numeric, or the integer that encodes a date
+    or timestamp.
+    """
     if kind is Kind.DECIMAL:
         return _NUMERIC[raw]
     if kind is Kind.DATE:
@@ -36,7 +41,10 @@ def format_exact_value(kind: Kind, raw: int) -> str:
 
 
 def parse_exact_value(kind: Kind, text: str) -> int:
-    """Parse a special value into its wire form; ValueError for text that `format_exact_value` does not produce."""
+    """Convert text such as "NaN" or "infinity" to the integer that represents it in PostgreSQL's binary format.
+
+    This reverses `format_exact_value`, and raises ValueError for an unrecognized date or timestamp.
+    """
     if kind is Kind.DECIMAL:
         return {name: code for code, name in _NUMERIC.items()}[text]
     if text in ("infinity", "-infinity"):
@@ -54,19 +62,26 @@ def parse_exact_value(kind: Kind, text: str) -> int:
 
 
 def exact_json(values: dict[str, str]) -> str:
-    """Serialise one row's `_exact` cell deterministically."""
+    """Encode the values of a row that do not fit their Parquet columns as compact JSON with sorted keys."""
     return json.dumps(values, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
 
 
 def exact_array(rows: dict[int, dict[str, str]], count: int) -> pa.Array:
-    """Build the `_exact` column of a batch of `count` rows from row number → column name → text."""
+    """Build the Arrow column `_exact`, which preserves the values that do not fit their own columns as JSON.
+
+    `rows` maps a row number to that row's values, as text by column name. The rest of the `count` rows get null.
+    """
     if not rows:
         return pa.nulls(count, pa.string())
     return string_array([exact_json(rows[row]) if row in rows else None for row in range(count)])
 
 
 def _timestamp_text(raw: int) -> str:
-    """Format microseconds since 2000. Only used for timestamps that overflow int64 when counted from 1970 (all AD)."""
+    """Format a number of microseconds since the year 2000 as a PostgreSQL timestamp string.
+
+    This is only used for timestamps so far in the future that they overflow int64 when counted from 1970, so BC dates
+    are not handled.
+    """
     days, micros = divmod(raw, _DAY)
     seconds, fraction = divmod(micros, 1_000_000)
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"

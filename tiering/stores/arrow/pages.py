@@ -23,7 +23,10 @@ CONTAINER_SIZE_MAX = 100_000
 
 GROUP_ROWS_MAX = 1 << 24
 PAGE_BYTES_MAX = 65 << 20
-"""Decompressed size allowed at any compression ratio. A page of this size holds one value of 64 MiB."""
+"""The decompressed size up to which a Parquet page is accepted regardless of its compression ratio.
+
+The size is enough for one value of 64 MiB.
+"""
 _HEADER_BYTES = (512, 1 << 16, 1 << 24)
 _PLAIN_BYTES = 2
 _STORED_BYTES = 3
@@ -43,13 +46,16 @@ _STRUCT = 12
 
 
 def open_parquet(source: Any, **options: Any) -> pq.ParquetFile:
-    """Open a file or path, limiting the number of entries that its footer may declare. Page checksums are verified."""
+    """Open a Parquet file, with page checksum verification and a limit on the entries that its footer may declare."""
     checks = {"thrift_container_size_limit": CONTAINER_SIZE_MAX, "page_checksum_verification": True}
     return pq.ParquetFile(source, pre_buffer=False, **checks, **options)
 
 
 def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
-    """Raise CorruptCopy unless the pages of a file (or path) with flat columns match its footer and the limits."""
+    """Check that a Parquet file's page headers agree with its footer and stay within the size limits.
+
+    The file must not have nested columns. Raise CorruptCopy if a check fails.
+    """
     if isinstance(file, Path):
         with file.open("rb") as stream:
             check_pages(stream, metadata, subject)

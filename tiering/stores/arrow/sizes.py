@@ -1,4 +1,7 @@
-"""Measure rows in bytes, and split batches by them. A dictionary-encoded value counts as if it were decoded."""
+"""Measure the size of rows in Arrow batches, and split batches by size.
+
+A dictionary-encoded value is counted at its decoded size.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,10 @@ def row_sizes(batch: pa.RecordBatch) -> Any:
 
 
 def split_by_size(sizes: Any, bytes_max: int, rows_max: int | None = None) -> Iterator[slice]:
-    """Yield the longest consecutive ranges of rows within the limits. A row above `bytes_max` is alone in its range."""
+    """Split rows with the given sizes into consecutive slices of at most `bytes_max` bytes and `rows_max` rows.
+
+    A row that is larger than `bytes_max` gets a slice of its own.
+    """
     totals = np.cumsum(sizes)
     begin = 0
     while begin < len(sizes):
@@ -55,7 +61,9 @@ def split_by_size(sizes: Any, bytes_max: int, rows_max: int | None = None) -> It
 
 
 def split_batch(batch: pa.RecordBatch, bytes_max: int = BATCH_BYTES) -> Iterator[pa.RecordBatch]:
-    """Yield a batch in slices of at most `bytes_max`, or of one row. Nothing is copied."""
+    """Split an Arrow batch into slices of at most `bytes_max` bytes without copying. A larger row gets its own
+    slice.
+    """
     if sum(map(size_bound, batch.columns)) <= bytes_max:
         yield batch
         return
@@ -73,9 +81,10 @@ def size_bound(array: pa.Array) -> int:
 
 
 def is_free_text(distinct_values: pa.Array) -> bool:
-    """Return whether a column has so many long distinct values that a dictionary costs more time than it saves.
+    """Return whether a column has too many long distinct values to benefit from dictionary encoding.
 
-    More values never make it false again, so the verdict on a whole column does not depend on the order of its rows.
+    Adding values can never turn the result from True to False, so the result for a whole column does not depend on the
+    order of its rows.
     """
     if len(distinct_values) <= _LONG_WORDS_MAX:
         return False
@@ -83,9 +92,10 @@ def is_free_text(distinct_values: pa.Array) -> bool:
 
 
 def decode_dictionary(array: pa.Array) -> pa.Array:
-    """Return the values of a dictionary array, and any other array unchanged.
+    """Decode a dictionary-encoded Arrow array. Any other array is returned unchanged.
 
-    Arrow's own decoding reserves the dictionary's mean length for each row: gigabytes, if one of few values is long.
+    Arrow's own decoder reserves the average length of a dictionary entry for every row. That can take gigabytes if a
+    small dictionary has one very long entry, which this function avoids.
     """
     if not isinstance(array, pa.DictionaryArray):
         return array

@@ -19,7 +19,10 @@ _BATCH = 1
 
 
 def read_stream(data: bytes, subject: str) -> pa.Table:
-    """Read a whole stream. It must be uncompressed, as this library writes it, so its size bounds the table's.
+    """Read and validate an Arrow IPC stream, and return it as a table.
+
+    Compressed streams are rejected, so that a small input cannot expand into a huge table. Tiering never writes
+    compressed streams.
 
     Raises:
         CorruptCopy: the stream is invalid or compressed, or declares more data than it contains.

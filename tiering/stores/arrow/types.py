@@ -1,4 +1,4 @@
-"""Map `model.Column` to the Arrow and Parquet types of the lake."""
+"""Map Tiering's column definitions to the Arrow types and schemas of the cold tier's Parquet files."""
 
 from __future__ import annotations
 
@@ -49,15 +49,16 @@ def batch_type(column: Column) -> pa.DataType:
 
 
 def arrow_schema(columns: Sequence[Column]) -> pa.Schema:
-    """Return the schema of a lake file: the columns and `_exact`, with Iceberg field ids.
+    """Return the Arrow schema of a cold-tier Parquet file, including the Iceberg field IDs.
 
-    Every field is optional, even NOT NULL ones: a value that only `_exact` can hold leaves its column null.
+    The schema has an extra column, `_exact`, for values that do not fit their column's type. Such a value leaves its
+    own column null, so every field is nullable, even if the source column is NOT NULL.
     """
     return _build_schema(columns, arrow_type)
 
 
 def batch_schema(columns: Sequence[Column]) -> pa.Schema:
-    """Return the schema of internal batches: `arrow_schema` with short decimals as 64-bit integers."""
+    """Return the Arrow schema of in-memory batches. Unlike in the Parquet schema, short decimals take only 64 bits."""
     return _build_schema(columns, batch_type)
 
 
@@ -70,18 +71,21 @@ def _build_schema(columns: Sequence[Column], type_of: Callable[[Column], pa.Data
 
 
 def field_names(schema: pa.Schema) -> dict[int, str]:
-    """Return field id → column name of a lake file. The names are those at the time it was written."""
+    """Map each field ID in a Parquet file's schema to the name that the column had when the file was written."""
     return {number: field.name for number, field in _fields_by_id(schema).items()}
 
 
 def columns_in_file(file: IO[bytes], columns: Sequence[Column]) -> tuple[Column, ...]:
-    """Return the columns that a lake file contains, by field id; a file may predate a column. Rewinds the file."""
+    """Return the given columns that exist in a Parquet file, matched by field ID, and rewind the file.
+
+    A column is missing if it was added to the table after the file was written.
+    """
     present_ids = read_file_fields(file)
     return tuple(column for column in columns if column.field_id in present_ids)
 
 
 def read_file_fields(file: IO[bytes]) -> dict[int, pa.Field]:
-    """Return field id → field of an open lake file. Rewinds the file."""
+    """Read the Arrow fields of an open Parquet file into a dict by field ID, and rewind the file."""
     try:
         with open_parquet(file) as parquet:
             fields = _fields_by_id(parquet.schema_arrow)

@@ -1,1 +1,4 @@
-"""Raw BSON documents: batches, typed columns and oplog updates. Start with `batches.py`."""
+"""Work with MongoDB documents as raw BSON: batch them, convert them to Arrow columns and apply oplog updates.
+
+Start with `batches.py`.
+"""

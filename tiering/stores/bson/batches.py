@@ -1,6 +1,6 @@
-"""Batches of raw BSON documents, with their `_id`s, digests and fingerprints.
+"""Hold batches of raw BSON documents, extract their `_id` values and compute their checksums.
 
-The kernels are imported on use: importing numba takes 0.3 s, and callers that only query statistics do not need it.
+The Numba-compiled functions are imported only when needed, because importing Numba takes 0.3 seconds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ DIGEST_BYTES = 16
 
 
 def _byte_view(data: bytes | memoryview) -> Array:
-    """View bytes as an array. Always read-only, so that each kernel is compiled for one signature only."""
+    """Wrap bytes in a read-only NumPy array without copying them.
+
+    The array is always read-only, so that Numba compiles only one version of each function that receives it.
+    """
     view = np.frombuffer(data, np.uint8) if len(data) else np.empty(0, np.uint8)
     view.flags.writeable = False
     return view
@@ -124,7 +127,11 @@ class RawBatch:
 
 @dataclass(frozen=True, slots=True)
 class ValueLocations:
-    """Locations of values, indexed by path × document. `kinds` holds the BSON type, or 0 for a missing value."""
+    """The positions of selected field values within a batch of BSON documents.
+
+    Each array has one row per field path and one column per document. `kinds` holds the value's BSON type, or 0 if the
+    field is missing.
+    """
 
     kinds: Array
     starts: Array
@@ -137,7 +144,10 @@ class ValueLocations:
 
 
 def locate_values(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
-    """Locate the values at dotted paths, through sub-documents but not arrays. Of duplicate names the first counts.
+    """Find the position of the given fields, such as `address.city`, in each BSON document of a batch.
+
+    Paths can lead into embedded documents, but not into arrays. If a field name occurs twice, the first occurrence is
+    used.
 
     Raises:
         CorruptCopy: a document is malformed.
@@ -166,7 +176,10 @@ def locate_values(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
 
 
 def _encode_path_tree(paths: Sequence[str]) -> tuple[Array, Array]:
-    """Encode the paths as a tree for the kernel: one row per node, and the concatenated names."""
+    """Encode dotted field paths as a tree that the compiled BSON scanner can read.
+
+    Return an array with one row per tree node, and an array with the concatenated field names.
+    """
     nodes: dict[tuple[bytes, ...], int] = {(): 0}
     rows = [[-1, -1, -1, 0, 0]]
     names = bytearray()
@@ -239,12 +252,17 @@ def document_digests(batch: RawBatch) -> Array:
 
 
 def sum_id_hashes(identities: Iterable[bytes]) -> int:
-    """Sum the 128-bit hashes of `_id`s. Sets with equal counts and sums are equal, in any order."""
+    """Return the sum of the 128-bit hashes of `_id` values, for comparing two sets of IDs regardless of order.
+
+    Two sets are considered equal if both their sizes and their sums match.
+    """
     return sum(int.from_bytes(hashlib.blake2b(i, digest_size=DIGEST_BYTES).digest(), "little") for i in identities)
 
 
 def hash_batches(batches: Iterable[RawBatch]) -> Fingerprint:
-    """Fingerprint documents regardless of their order: the sum of their hashes, each seeded by its `_id`.
+    """Compute a count and a checksum of BSON documents that do not depend on the documents' order.
+
+    The checksum is the sum of the documents' hashes. Each hash is seeded with the document's `_id`.
 
     Raises:
         CorruptCopy: a document is malformed or has no `_id`.

@@ -1,4 +1,7 @@
-"""The lake columns of a documents dataset. Separate from `typed.py`, which fills them and imports numba."""
+"""Define the columns of the Parquet files that store a MongoDB collection's documents.
+
+`typed.py` fills the columns. This module is separate so that it can be used without importing Numba.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ _PG_TYPES = {
 
 
 def document_columns(dataset: Dataset) -> tuple[Column, ...]:
-    """Return the lake columns of a documents dataset. Field ids follow the order of declaration."""
+    """Return the Parquet columns for a MongoDB dataset: `_id`, the raw BSON, the time and the declared fields.
+
+    Field IDs are assigned in the order in which the policy declares the fields.
+    """
     fixed = (
         Column(ID_COLUMN, "text", Kind.TEXT, field_id=1, nullable=False),
         Column(RAW_COLUMN, "bytea", Kind.BYTES, field_id=RAW_FIELD_ID, nullable=False),

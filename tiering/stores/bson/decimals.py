@@ -1,4 +1,7 @@
-"""The column type of a `decimal` field. Each Decimal128 has its own scale, but a column has one for all its values."""
+"""The fixed precision and scale with which MongoDB decimal fields are stored in Parquet.
+
+Each Decimal128 value has its own scale, but all values in a Parquet column must share one scale.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""Apply oplog updates to raw BSON documents, preserving untouched fields byte for byte.
+"""Apply the updates in MongoDB's oplog to raw BSON documents, keeping untouched fields byte for byte.
 
-Two update formats are supported: the deltas of MongoDB 5 and later (`{u, i, d, s<field>}`), and lists of dotted paths,
-as in MongoDB up to 4.4 (`$set`, `$unset`) and in backups taken from SecantusDB (`updatedFields`, …).
+Two update formats are supported. MongoDB 5 and later log deltas (`{u, i, d, s<field>}`). MongoDB up to 4.4 logs dotted
+paths (`$set`, `$unset`), and so does SecantusDB (`updatedFields`).
 
-Missing paths are tolerated. A dump is read while documents change, so the first entries replayed after it may be older
-than the documents. Whatever such an entry cannot update is replaced by a later one.
+An update to a missing path is not an error. Documents keep changing while a dump is taken, so a dumped document may be
+newer than the first oplog entries that are replayed on it. Later entries overwrite whatever those entries could not
+update.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ _PADDING_MAX = 1_500_001  # MongoDB's own limit
 
 
 def split_fields(document: bytes) -> Fields:
-    """Split a document into fields; of duplicate names the last counts. CorruptCopy if it is not valid BSON."""
+    """Split a raw BSON document into a dict of fields, or raise CorruptCopy if the BSON is invalid.
+
+    If a field name occurs twice, the last occurrence is used.
+    """
     fields: Fields = {}
     offset = 4
     end = len(document) - 1
@@ -89,15 +93,16 @@ def decode_integer(element: Element) -> int:
 
 
 def apply_update(document: bytes, update: Fields, *, may_be_newer: bool = False) -> bytes:
-    """Apply an update entry to a document and return the result. For a replacement, that is `o` itself.
+    """Apply one oplog update to a raw BSON document, and return the updated document.
 
     Args:
-        document: its state before the update or, with `may_be_newer`, at any later time.
-        update: the entry's `o`.
-        may_be_newer: the entry may already be applied. The document is then correct only after all later entries.
+        document: The document as it was before the update. With `may_be_newer`, it may be a later version.
+        update: The oplog entry's `o` field, which holds either the changes or a complete replacement document.
+        may_be_newer: Whether the document may already include this update. If so, the result is only correct once all
+            later oplog entries have been applied too.
 
     Raises:
-        CorruptCopy: the update format is unknown.
+        CorruptCopy: The update has an unknown format.
     """
     if b"_id" in update:  # a replacement, whatever its other fields are called
         return join_fields(update)
@@ -224,7 +229,10 @@ def _apply_path_updates(document: bytes, diff: Fields, may_be_newer: bool) -> by
 
 @dataclass(frozen=True, slots=True)
 class _PathEditor:
-    """Set, remove or truncate the value at a dotted path. Container types distinguish field names from indexes."""
+    """Sets, removes or truncates the BSON value at a dotted path, such as `items.0.price`.
+
+    A numeric part of the path is an index if its parent is an array, and a field name otherwise.
+    """
 
     may_be_newer: bool
 
@@ -278,9 +286,10 @@ def _remove_dotted_children(fields: Fields, name: bytes) -> None:
 
 
 def _split_path(fields: Fields, path: bytes) -> tuple[bytes, bytes]:
-    """Split a path after its first existing field. If there is none, the whole path is the name of a new field.
+    """Split a dotted path into the name of an existing field and the rest of the path.
 
-    An entry names the topmost new field, and a field name may itself contain dots.
+    If no prefix of the path is an existing field, the whole path is taken as the name of a new field. This is correct
+    because an oplog entry names the topmost new field, and field names may contain dots.
     """
     offset = path.find(b".")
     while offset >= 0:

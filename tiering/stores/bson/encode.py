@@ -40,9 +40,10 @@ def encode_documents(documents: Sequence[Mapping[str, Any]]) -> RawBatch:
 
 
 def stored_forms(kind: Kind, value: Any) -> list[Any]:
-    """List the BSON values that would appear as `value` in the lake column of a declared field.
+    """List the BSON values that appear as `value` in a Parquet column, for use in a MongoDB filter.
 
-    A number is listed only once, because MongoDB compares numbers of all types as equal.
+    For example, a text of 24 hex digits may have been a string or an ObjectId. A number is listed only once, because
+    MongoDB compares numbers by value regardless of their type.
     """
     if kind is Kind.DECIMAL:
         return [Decimal128(str(value))]

@@ -1,6 +1,6 @@
-"""Compare the text `_id` columns of the lake by MongoDB's rules of equality (keys.py).
+"""Compare `_id` values that are stored as text in Parquet files, using MongoDB's rules of equality.
 
-The column preserves each `_id`'s BSON type, so equal values such as 7 and Long(7) have different texts.
+The text preserves the BSON type, so values that MongoDB considers equal, such as 7 and Long(7), have different texts.
 """
 
 from __future__ import annotations
@@ -37,12 +37,18 @@ def comparable_texts(texts: pa.Array) -> pa.Array:
 
 
 def is_among(texts: pa.Array, wanted: pa.Array) -> pa.Array:
-    """Return which `_id`s equal one of `wanted`, which comes from `comparable_texts`."""
+    """Return a boolean array that marks the `_id` texts that equal one of the `wanted` values.
+
+    `wanted` must already be normalized with `comparable_texts`.
+    """
     return pc.is_in(comparable_texts(texts), wanted)
 
 
 def comparable_bounds(least: str, greatest: str) -> tuple[str, str]:
-    """Convert bounds on stored `_id` texts into bounds on their normalized form (`comparable_texts`)."""
+    """Given the smallest and largest `_id` text in a file, return bounds that still hold after normalizing the IDs.
+
+    Normalizing gives the same text to values that MongoDB considers equal, such as 7 and Long(7).
+    """
     if any(least.startswith(prefix) and greatest.startswith(prefix) for prefix in (_INT, _LONG)):
         return least.replace(_LONG, _INT), greatest.replace(_LONG, _INT)
     if greatest < "{" or least >= "|":

@@ -20,7 +20,7 @@ MIN_KEY = 255
 MAX_KEY = 127
 
 MISSING, FOUND, UNTYPED = range(3)
-"""Cell states: missing or null, a value of the column's type, or a value that the type cannot hold."""
+"""The outcomes of converting a BSON value: missing or null, converted, or not representable in the column's type."""
 
 _MALFORMED = np.int64(-1)
 _DOCUMENT_BYTES_MIN = 5
@@ -123,7 +123,10 @@ def count_documents(data):
 
 @compiled
 def split_documents(data, offsets):
-    """Write the start offset of each document and the end of the last. `count_documents` has validated the data."""
+    """Fill `offsets` with the start of each concatenated BSON document, followed by the end of the last document.
+
+    The data must already have been validated with `count_documents`.
+    """
     base = np.int64(data.ctypes.data)
     for i in range(offsets.size - 1):
         offsets[i + 1] = offsets[i] + _load_i32(base + offsets[i])
@@ -143,7 +146,7 @@ def check_documents(data, offsets):
 
 @compiled
 def gather_documents(data, offsets, indices, out, ends):
-    """Concatenate the chosen documents into `out`, at the offsets already in `ends`."""
+    """Copy the BSON documents selected by `indices` into `out`, at the positions given in `ends`."""
     source = np.int64(data.ctypes.data)
     target = np.int64(out.ctypes.data)
     for i in range(indices.size):
@@ -163,9 +166,9 @@ def _name_matches(address, length, names, first, last):
 
 @compiled
 def _locate_in_document(base, address, end, row, tree, names, seen, kinds, starts, lengths, stack):
-    """Scan one document and the sub-documents that a path leads into; return False if it is malformed.
+    """Record where the requested fields are in one BSON document. Return False if the document is malformed.
 
-    Of fields with the same name only the first counts, as in MongoDB's queries.
+    If a field name occurs twice, the first occurrence is used, as in MongoDB's queries.
     """
     seen[:] = 0
     depth = 0
@@ -213,11 +216,12 @@ def _locate_in_document(base, address, end, row, tree, names, seen, kinds, start
 
 @compiled_allocating
 def locate_paths(data, offsets, tree, names, kinds, starts, lengths):
-    """Locate the values at a tree of paths in every document; return the first malformed document, or -1.
+    """Find the requested fields in each BSON document. Return the index of the first malformed document, or -1.
 
-    `tree` has one row per node: first child, next sibling, field (-1 for none), and the start and end of its name in
-    `names`. Node 0 is the document. `kinds` (the BSON type, 0 for a missing value), `starts` and `lengths` are indexed
-    by field × document.
+    `tree` describes the field paths, with node 0 as the document itself. Each row holds a node's first child, next
+    sibling, field number (-1 for none), and the start and end of its name in `names`. The results are written to
+    `kinds` (the BSON type, or 0 if missing), `starts` and `lengths`, which have one row per field and one column per
+    document.
     """
     base = np.int64(data.ctypes.data)
     seen = np.zeros(tree.shape[0], np.uint8)
@@ -252,7 +256,7 @@ def _is_null_kind(kind):
 
 @compiled
 def to_float8(data, kinds, starts, values, states):
-    """Convert numbers that a double represents exactly."""
+    """Convert BSON numbers to doubles in `values`, and record in `states` which could be converted exactly."""
     base = np.int64(data.ctypes.data)
     bits = values.view(np.int64)
     for row in range(kinds.size):
@@ -276,7 +280,7 @@ def to_float8(data, kinds, starts, values, states):
 
 @compiled_allocating
 def to_int8(data, kinds, starts, values, states):
-    """Convert integers, including doubles with an integer value."""
+    """Convert BSON integers and whole-number doubles to int64 in `values`, and record each outcome in `states`."""
     base = np.int64(data.ctypes.data)
     number = np.zeros(1, np.int64)
     for row in range(kinds.size):
@@ -300,7 +304,7 @@ def to_int8(data, kinds, starts, values, states):
 
 @compiled
 def to_bool(data, kinds, starts, values, states):
-    """Convert booleans, one byte each."""
+    """Convert BSON booleans to one byte each in `values`, and record each outcome in `states`."""
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
         values[row] = 0
@@ -326,7 +330,7 @@ def to_timestamp(data, kinds, starts, values, states):
 
 @compiled
 def to_uuid(data, kinds, starts, lengths, values, states):
-    """Convert 16-byte binaries of subtype 4."""
+    """Copy BSON UUIDs (16-byte binaries of subtype 4) into `values`, and record each outcome in `states`."""
     base = np.int64(data.ctypes.data)
     target = np.int64(values.ctypes.data)
     values[:] = 0
@@ -381,7 +385,10 @@ def _is_utf8(address, end):
 
 @compiled
 def measure_text(data, kinds, starts, lengths, ends, states):
-    """Find the text cells and their lengths: valid UTF-8 strings, and ObjectIds as 24 hex digits."""
+    """Compute the end offset of each BSON value in a text column, and return the total size in bytes.
+
+    Only valid UTF-8 strings and ObjectIds become text. An ObjectId takes 24 hex digits.
+    """
     base = np.int64(data.ctypes.data)
     total = np.int64(0)
     for row in range(kinds.size):
@@ -400,7 +407,7 @@ def measure_text(data, kinds, starts, lengths, ends, states):
 
 @compiled
 def write_text(data, kinds, starts, ends, out):
-    """Write the text that `measure_text` measured."""
+    """Write BSON strings and ObjectIds as text into `out`, at the offsets that `measure_text` computed."""
     base = np.int64(data.ctypes.data)
     target = np.int64(out.ctypes.data)
     for row in range(kinds.size):
@@ -420,7 +427,11 @@ def write_text(data, kinds, starts, ends, out):
 
 @compiled
 def mark_quoted_ids(data, kinds, starts, lengths, states):
-    """Mark as untyped the string `_id`s that need quoting: 24 hex digits, or a leading brace or quote."""
+    """Flag the string `_id` values that must be quoted, by setting their entry in `states` to `UNTYPED`.
+
+    Without quotes, a string of 24 hex digits would look like an ObjectId, and a string that starts with a brace or a
+    quote would look like JSON.
+    """
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
         address = base + starts[row] + 4

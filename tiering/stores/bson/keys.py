@@ -33,7 +33,10 @@ _NAN = struct.pack("<Bd", DOUBLE, float("nan"))
 
 
 def id_key(element: Element) -> Element:
-    """Return the value with each number in the narrowest type that holds it exactly."""
+    """Normalize a BSON `_id` so that equal numbers, such as 7, Long(7) and 7.0, have identical bytes.
+
+    Each number is converted to the smallest type that holds it exactly.
+    """
     kind = element[0]
     if kind == INT64:
         return _number_key(struct.unpack_from("<q", element, 1)[0])
@@ -49,7 +52,7 @@ def id_key(element: Element) -> Element:
 
 
 def has_text(element: Element) -> bool:
-    """Return whether a value is or contains a string, which a collation compares."""
+    """Return whether a BSON value is or contains a string, in which case a collation affects how it is compared."""
     if element[0] in (DOCUMENT, ARRAY):
         return any(map(has_text, split_array(element)))
     return element[0] == STRING

@@ -1,6 +1,6 @@
-"""Convert between BSON values and the typed IDs that an erasure uses to find a person's documents.
+"""Convert between BSON values and the IDs by which Tiering finds a person's documents in order to erase them.
 
-The values come from the subject field, which identifies the person that a document is about.
+The values come from the subject field, which is the field that identifies the person that a document is about.
 """
 
 from __future__ import annotations
@@ -47,7 +47,9 @@ def values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:
 
 
 def identify_value(value: Any, string_space: str) -> Iterator[TypedId]:
-    """Yield the typed IDs that a BSON value represents. For an array, yield the IDs of each element."""
+    """Yield the person IDs, each with its type, that a BSON value can stand for. Arrays are searched element by
+    element.
+    """
     if isinstance(value, list):
         for item in value:
             yield from identify_value(item, string_space)
@@ -78,7 +80,9 @@ def _identify_binary(value: bytes) -> TypedId:
 
 
 def stored_values(typed_id: TypedId) -> list[Any]:
-    """List the values that stand for an ID: the inverse of `identify_value`."""
+    """List the BSON values as which a person's ID may be stored. For example, an ObjectId may also be stored as
+    text.
+    """
     space, text = typed_id
     if space in _SUBTYPES:
         return [Binary(hex_bytes(text), subtype) for subtype in _SUBTYPES[space]]

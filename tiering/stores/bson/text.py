@@ -1,4 +1,7 @@
-"""Format single BSON values as extended JSON, and `_id`s as unique strings. Runs in Python, per value."""
+"""Format BSON values as extended JSON, and convert `_id` values to and from unambiguous strings.
+
+These functions handle one value at a time, in plain Python.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ def parse_json(text: str) -> Any:
 
 
 def decode_value(element: bytes) -> Any:
-    """Decode a type byte and value; None if drivers cannot."""
+    """Decode a BSON value, prefixed with its type byte, into a Python object. Return None if it cannot be decoded."""
     with contextlib.suppress(BSONError, UnicodeError, ValueError):
         return _decode_element(element, _LENIENT)
     return None

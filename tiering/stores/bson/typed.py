@@ -1,7 +1,8 @@
-"""Convert documents to lake rows: `_id` and declared fields as typed columns, the whole document as raw bytes.
+"""Convert MongoDB documents to the rows of a Parquet file.
 
-A value of the wrong type is not an error: its column is null, its text goes to `_exact`, and it is counted. `_raw`
-holds the document byte for byte, so nothing depends on the typed columns.
+The column `_raw` holds each document byte for byte. The `_id` and the fields that the policy declares also get typed
+columns. A value of the wrong type is not an error: its column is set to null, its text is saved in the column `_exact`,
+and it is counted.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, di
 
 
 def narrowest_field(batch: RawBatch, field: TimeField) -> TimeField:
-    """Return the simplest form of the time field that can still read the times of these dated documents.
+    """Return the simplest definition of the time field that can still parse the time of every document in the batch.
 
     The time zone is dropped if no document needs it. The format is dropped too if every time is a BSON date.
     """
@@ -114,7 +115,10 @@ def _id_array(batch: RawBatch, cells: ValueLocations) -> pa.Array:
 
 
 def _raw_array(batch: RawBatch) -> pa.Array:
-    """Wrap the documents without a copy. A batch is far below the 2 GiB limit of 32-bit offsets."""
+    """Wrap raw BSON documents in an Arrow binary array without copying them.
+
+    32-bit offsets are enough, because a batch is far smaller than 2 GiB.
+    """
     offsets = batch.offsets.astype(np.int32)
     return pa.BinaryArray.from_buffers(
         pa.binary(), len(batch), [None, pa.py_buffer(offsets), pa.py_buffer(batch.data)], null_count=0

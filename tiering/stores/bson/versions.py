@@ -19,7 +19,11 @@ _NUMBER_TYPES = {edit.INT32, edit.INT64, edit.DOUBLE, DECIMAL}
 
 
 def is_conflict(late: str, hot: bytes, moved: bytes) -> bool:
-    """Return whether the dataset's `late` setting forbids replacing the moved document with the hot version."""
+    """Return whether a newly written document must not replace the version that was moved to another tier earlier.
+
+    `late` is the dataset's policy for such writes. "replace" always allows the replacement, and "refuse" forbids any
+    change. Any other value forbids the replacement if fields would be lost.
+    """
     if late == "replace" or hot == moved:
         return False
     return late == "refuse" or next(missing_paths(hot, moved), None) is not None

@@ -1,8 +1,8 @@
-"""Adapt pyiceberg's SQL catalog so that commits are only staged, and files are accessed through a `Bucket`.
+"""Adapt PyIceberg's SQL catalog so that an Iceberg commit can be part of a PostgreSQL transaction.
 
-A staged commit writes new metadata, but does not move the catalog's pointer to it.
-
-`tables.py` moves the pointer, inside the caller's transaction. Nothing here deletes objects.
+A commit through this catalog writes the new metadata files, but does not make them current. `tables.py` does that
+later, by updating the catalog's pointer in the caller's transaction. Files are accessed through Tiering's S3 client,
+and are never deleted here.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ NAMESPACE = "lake"
 CATALOG_SCHEMA = "tiering"
 
 MANIFEST_FILES_MAX = 250
-"""A manifest with this many files is no longer merged, which bounds the entries rewritten per added or removed file."""
+"""The number of files at which an Iceberg manifest is no longer merged with other manifests.
+
+This limits how many entries must be rewritten when a file is added or removed.
+"""
 
 _CACHED_ENTRIES_MAX = 200_000
 _SNAPSHOT_FIELDS = ("snapshots", "snapshot_log")
@@ -80,10 +83,10 @@ def open_catalog(database_url: SecretStr, objects: Bucket) -> StagingCatalog:
 
 
 class StagingCatalog(SqlCatalog):
-    """A SQL catalog whose commits write all metadata but do not move the pointer.
+    """An Iceberg SQL catalog whose commits write new metadata files without making them the current version.
 
-    After a commit, `Table.metadata_location` is the new metadata, which is not yet visible to others. Metadata and
-    manifests are immutable, so both are cached by location.
+    After a commit, `Table.metadata_location` refers to the new metadata, which other readers do not see yet. Metadata
+    and manifests are immutable, so both are cached by location.
     """
 
     def __init__(self, name: str, engine: Engine, **properties: str) -> None:
@@ -109,7 +112,7 @@ class StagingCatalog(SqlCatalog):
     def commit_table(
         self, table: Table, requirements: tuple[TableRequirement, ...], updates: tuple[TableUpdate, ...]
     ) -> CommitTableResponse:
-        """Write the new metadata file. Unlike the inherited method, do not swap the pointer."""
+        """Write the table's new Iceberg metadata file. Unlike the inherited method, do not point the catalog at it."""
         staged = self._update_and_stage_table(table, table.name(), requirements, updates)
         if staged.metadata == table.metadata:
             return _commit_response(table.metadata, table.metadata_location)
@@ -174,10 +177,11 @@ def manifest_may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> b
 
 
 def expire_old_snapshots(table: Table, older_than: datetime) -> None:
-    """Expire the snapshots older than an instant, except the heads of branches and tags.
+    """Expire the Iceberg snapshots that are older than `older_than`, except the heads of branches and tags.
 
-    pyiceberg scans all snapshots for each one that it removes, so most are removed here first. It only gets those that
-    are still referenced, and the last one, so that there is a change to commit.
+    PyIceberg scans all snapshots for each one that it removes, which is slow, so most are removed directly from the
+    metadata first. PyIceberg only removes the snapshots that are still referenced, plus one more so that it has a
+    change to commit.
     """
     metadata = table.metadata
     cutoff_ms = datetime_to_millis(older_than)
@@ -217,10 +221,10 @@ class _SharingMetadata(TableMetadataV2):
 
 
 class QuickTransaction(Transaction):
-    """A transaction that computes its metadata once per change.
+    """An Iceberg transaction that caches the table metadata between changes.
 
-    The base class copies the whole metadata on each of about fifteen reads per commit. With 200 snapshots, that took
-    most of the commit time.
+    The base class copies the whole metadata on every read, about fifteen times per commit. With 200 snapshots, this
+    copying took most of the commit time.
     """
 
     def __init__(self, table: Table) -> None:
@@ -236,9 +240,9 @@ class QuickTransaction(Transaction):
 
 
 class AppendSnapshot(_MergeAppendFiles):
-    """A snapshot that adds files and merges only manifests that are not full.
+    """Creates an Iceberg snapshot that adds files, and leaves full manifests out when it merges manifests.
 
-    The base class merges by size in bytes, which rewrites ten years of entries on every twentieth commit.
+    The base class merges by size in bytes, which can rewrite years of manifest entries on every twentieth commit.
     """
 
     def __init__(self, transaction: Transaction, io: FileIO) -> None:
@@ -255,10 +259,10 @@ class AppendSnapshot(_MergeAppendFiles):
 
 
 class OverwriteSnapshot(_OverwriteFiles):
-    """A snapshot that removes files and opens only the manifests known to contain them.
+    """Creates an Iceberg snapshot that removes files, and opens only the manifests that list those files.
 
-    The base class selects manifests by partition range and decodes each twice. Its threads also share one stateful
-    evaluator, so a manifest can be evaluated against another's range and a file reported as missing.
+    The base class selects manifests by partition range and decodes each twice. It also shares a stateful evaluator
+    between threads, which can cause an existing file to be reported as missing.
     """
 
     def __init__(self, transaction: Transaction, io: FileIO, catalog: StagingCatalog) -> None:
@@ -270,7 +274,7 @@ class OverwriteSnapshot(_OverwriteFiles):
 
 
 class ObjectFiles(FileIO):
-    """pyiceberg's FileIO on a `Bucket`, sharing its error mapping, connection pool and write-once semantics."""
+    """Lets PyIceberg access files through Tiering's S3 client, which pools connections and never overwrites objects."""
 
     guard: BeforeWrite | None = None
 
@@ -289,7 +293,10 @@ class ObjectFiles(FileIO):
         return _File(location, self._open_bucket(location))
 
     def new_output(self, location: str) -> OutputFile:
-        """Return an object to write. The guard covers only the configured bucket, so any other is refused."""
+        """Return an S3 object for PyIceberg to write.
+
+        Only the configured bucket is accepted, because the ownership check before each write covers no other bucket.
+        """
         configured = self._open_bucket(self.properties["warehouse"])
         if not location.startswith(configured.location("iceberg/")):
             hint = (
@@ -302,7 +309,7 @@ class ObjectFiles(FileIO):
         return _File(location, configured)
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
-        """Do nothing. pyiceberg calls this after a failed commit, but only `lifecycle/sweep/` deletes data."""
+        """Do nothing. PyIceberg calls this after a failed commit, but only Tiering's cleanup job may delete files."""
 
 
 class _ObjectCache:

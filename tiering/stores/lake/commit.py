@@ -1,4 +1,4 @@
-"""The Iceberg commit through which every move, undo and erasure changes a table's files."""
+"""Add and remove the Parquet files of an Iceberg table. Every move, undo and erasure uses this module to do so."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 def lock_publisher(connection: Connection, dataset: str) -> None:
-    """Take the advisory lock that serialises commits to a lake table.
+    """Take the advisory lock that allows only one commit to a dataset's Iceberg table at a time.
 
-    Without the lock, the loser of a race would have to write its metadata again.
+    Without the lock, one of two concurrent commits would fail and have to write its metadata again.
     """
     take_advisory_lock(connection, Lock.PUBLISH.format(dataset))
 
@@ -33,14 +33,14 @@ def change_files(
     add: Sequence[LakeFile] = (),
     remove: Collection[str] = (),
 ) -> None:
-    """Add and remove units' Parquet files in one Iceberg commit, inside the caller's transaction.
+    """Add and remove Parquet files in one Iceberg commit, inside the caller's transaction.
 
     If a file to remove was combined with others into a compacted file, the compacted file is removed instead. The other
     files that it contained are then added back individually.
 
     Raises:
-        CommitConflict: another commit moved the pointer first.
-        NotFound: an object to remove is not published, either directly or in a compacted file.
+        CommitConflict: Another process changed the Iceberg table first.
+        NotFound: A file to remove is not in the Iceberg table, either directly or as part of a compacted file.
     """
     lock_publisher(connection, dataset)
     removed = set(remove)

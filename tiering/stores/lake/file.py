@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class LakeFile:
-    """A Parquet object in the lake, located by `s3://bucket/key`."""
+    """The location (`s3://bucket/key`), size and row count of a Parquet file in the cold tier."""
 
     location: str
     size_bytes: int

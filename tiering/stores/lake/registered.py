@@ -1,6 +1,6 @@
-"""Register the lake's tables in an external Iceberg catalog, such as Glue (for Athena), Hive or REST.
+"""Register Tiering's Iceberg tables in an external catalog, such as Glue (for Athena), Hive or a REST catalog.
 
-An entry is only a metadata location, so it is stale after each commit. Nothing here deletes a file.
+A catalog entry points to one metadata file, so it must be refreshed after each commit. This module never deletes files.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ _HINT = "Configure the catalog for pyiceberg, with PYICEBERG_CATALOG__NAME__TYPE
 
 
 class ExternalCatalog:
-    """Registers lake tables in one namespace of an external catalog that is configured for PyIceberg.
+    """Registers Tiering's Iceberg tables in one namespace of an external catalog that is configured for PyIceberg.
 
     Raises:
-        SettingsError: the catalog is not configured, or is the lake's own.
-        StoreUnavailable: from any method: the catalog is unreachable or rejects the request.
-        AlreadyExists: from any method: the name belongs to another table, which was left alone.
+        SettingsError: The catalog is not configured, or is Tiering's own catalog.
+        StoreUnavailable: The catalog is unreachable or rejects a request. Any method can raise this.
+        AlreadyExists: An unrelated table has the same name, and was left unchanged. Any method can raise this.
     """
 
     def __init__(self, name: str, namespace: str, lake: IcebergLake) -> None:
@@ -73,7 +73,10 @@ class ExternalCatalog:
             return "unregistered"
 
     def _read_entry(self, table: str) -> str | None:
-        """Return an entry's metadata location: None without an entry, and empty if that file has been deleted."""
+        """Return the metadata location that the external catalog has for a table.
+
+        Return None if the table is not registered, and an empty string if the metadata file has been deleted.
+        """
         try:
             entry = self._catalog.load_table((self._namespace, table))
         except (NoSuchTableError, NoSuchNamespaceError):
@@ -103,7 +106,7 @@ def has_configured_catalog() -> bool:
 
 
 def _is_own_catalog(catalog: Catalog) -> bool:
-    """Return whether this is the lake's own catalog, in which dropping an entry would lose a table's only pointer."""
+    """Return whether a catalog is Tiering's own, where dropping an entry would lose the only reference to a table."""
     if not isinstance(catalog, SqlCatalog) or catalog.name != CATALOG:
         return False
     return inspect(catalog.engine).default_schema_name == CATALOG_SCHEMA

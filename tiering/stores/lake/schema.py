@@ -62,7 +62,7 @@ _TYPES: dict[Kind, IcebergType] = {
 
 
 def lake_schema(dataset: str, columns: tuple[Column, ...]) -> Schema:
-    """Return the schema of a new lake table, keeping the columns' field ids.
+    """Return the Iceberg schema for a new table, using the field IDs that the columns already have.
 
     Raises:
         SchemaMismatch: field ids are missing, duplicated or not below 1000.
@@ -79,7 +79,9 @@ def lake_schema(dataset: str, columns: tuple[Column, ...]) -> Schema:
 
 
 def evolve_schema(dataset: str, current: Schema, columns: tuple[Column, ...], schema_id: int) -> Schema:
-    """Evolve a lake table's schema to match the source. Dropped columns stay, for the old files.
+    """Return an Iceberg schema updated to match the source table's columns.
+
+    Dropped columns are kept, because older files still contain them.
 
     `schema_id` must be one that the table has never used.
 
@@ -111,9 +113,10 @@ def evolve_schema(dataset: str, current: Schema, columns: tuple[Column, ...], sc
 
 
 def partition_spec(unit: Span, schema: Schema, time_column: str) -> PartitionSpec:
-    """Return a partition spec that no unit can straddle: by month, by year, or unpartitioned.
+    """Choose an Iceberg partitioning (monthly, yearly or none) so that each file falls into a single partition.
 
-    Days are not used: each file has its own time bounds, and monthly partitions let small files be compacted.
+    `unit` is the length of the time range that one file covers. Daily partitions are not used, because each file has
+    its own time bounds, and monthly partitions allow small files to be compacted.
     """
     transform = _partition_transform(unit)
     if transform is None:
@@ -138,10 +141,11 @@ def next_partition_spec(unit: Span, metadata: TableMetadata, time_column: str) -
 
 
 def table_properties(schema: Schema) -> dict[str, str]:
-    """Return a lake table's properties, some of which depend on its schema.
+    """Return the Iceberg table properties that Tiering sets for a table with this schema.
 
-    Floats get no bounds: min and max ignore NaN, so a reader that prunes by them would lose rows. Manifests are merged
-    because a scan opens each one. Source: https://iceberg.apache.org/docs/latest/configuration/
+    Minimum and maximum statistics are disabled for float columns. They ignore NaN, so a reader that skips files by them
+    would miss rows. Manifest merging is enabled, because a scan opens every manifest. Source:
+    https://iceberg.apache.org/docs/latest/configuration/
     """
     floats = [field.name for field in schema.fields if isinstance(field.field_type, FloatType | DoubleType)]
     return {

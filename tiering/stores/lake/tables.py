@@ -1,10 +1,10 @@
-"""The data lake: Iceberg tables whose metadata pointer moves inside the ledger's PostgreSQL transaction.
+"""Manage the cold tier's Iceberg tables, and commit changes to them inside a PostgreSQL transaction.
 
-A commit has two phases. `stage` writes manifests and new metadata to the object store, invisible to readers. `apply`
-swaps the pointer by compare-and-set in the caller's transaction, atomically with the ledger update. A crash or rollback
-between the two only leaves orphan objects.
+A commit has two phases. First, `stage` writes manifests and metadata to S3, where readers do not see them yet. Then
+`apply` points the catalog at the new metadata, in the same transaction that updates Tiering's own records. A crash or
+rollback in between only leaves unreferenced files.
 
-Does not write data files or delete anything. The sweep deletes orphans, using `snapshot_files`.
+This module neither writes data files nor deletes anything. The cleanup job deletes unreferenced files.
 """
 
 from __future__ import annotations
@@ -76,7 +76,10 @@ logging.getLogger("pyiceberg.io.pyarrow").addFilter(lambda record: "statistics m
 
 @dataclass(frozen=True, slots=True)
 class StagedCommit:
-    """A commit that is written but not yet visible. Applying it moves the pointer from the old location to the new."""
+    """An Iceberg commit whose metadata has been written to S3, but is not yet visible to readers.
+
+    Applying the commit switches the catalog from `old_location` to `new_location`.
+    """
 
     dataset: str
     old_location: str
@@ -84,10 +87,11 @@ class StagedCommit:
 
 
 class IcebergLake:
-    """The lake in one bucket, with its catalog in schema `tiering` of the warm database.
+    """The Iceberg tables in one S3 bucket. Their catalog is in the schema `tiering` of the warm database.
 
-    Thread-safe. Creating one makes no network call. Every method may raise the transient `StoreUnavailable` and the
-    permanent `AccessDenied`. Methods that take a dataset raise `NotFound` if it has no lake table.
+    The class is thread-safe, and creating an instance makes no network call. Every method may raise `StoreUnavailable`
+    (temporary) or `AccessDenied` (permanent). Methods that take a dataset raise `NotFound` if the dataset has no
+    Iceberg table.
     """
 
     def __init__(self, database: Postgres, objects: Bucket) -> None:
@@ -96,7 +100,7 @@ class IcebergLake:
         self._opened: tuple[int, StagingCatalog] | None = None
 
     def ensure_table(self, dataset: str, columns: tuple[Column, ...], unit: Span, time_column: str) -> None:
-        """Create the dataset's lake table, or evolve its schema. Idempotent, and safe to call concurrently.
+        """Create the dataset's Iceberg table, or update its schema. Repeated and concurrent calls are safe.
 
         Raises:
             SchemaMismatch: the table exists and a column changed incompatibly.
@@ -153,7 +157,7 @@ class IcebergLake:
         self.publish(StagedCommit(dataset, table.metadata_location, staged.metadata_location))
 
     def evolve(self, dataset: str, columns: tuple[Column, ...]) -> bool:
-        """Apply added, widened and renamed columns to the lake table; return whether anything changed.
+        """Apply added, widened and renamed columns to the Iceberg table, and return whether anything changed.
 
         Raises:
             SchemaMismatch: a column changed incompatibly. Nothing was changed.
@@ -167,7 +171,10 @@ class IcebergLake:
         return self._evolve_schema_once(dataset, columns)
 
     def forbid_purge(self, dataset: str) -> None:
-        """Set the `NO_PURGE` property on a table that an earlier release created without it."""
+        """Stop other Iceberg engines from deleting the table's files, by setting `gc.enabled` to false.
+
+        This is needed for tables that an earlier release created without the property.
+        """
         table = self._load_table(dataset)
         if not NO_PURGE.items() <= table.properties.items():
             with _map_errors("protect lake table", dataset):
@@ -187,7 +194,7 @@ class IcebergLake:
         return names[0] if names else ""
 
     def stage(self, dataset: str, *, add: Iterable[LakeFile] = (), remove: Iterable[str] = ()) -> StagedCommit:
-        """Write a commit that adds and removes files, without making it visible. Can be repeated.
+        """Write the metadata for an Iceberg commit that adds and removes files, without making the commit visible yet.
 
         Only the footer of an added file is read. If the commit is never applied, its objects are orphans.
 
@@ -225,14 +232,15 @@ class IcebergLake:
         return StagedCommit(dataset, old_location, table.metadata_location)
 
     def apply(self, connection: Connection, staged: StagedCommit) -> None:
-        """Move the pointer inside the caller's transaction. Readers see the change when the caller commits.
+        """Make a prepared Iceberg commit current. Readers see the change when the caller's transaction commits.
 
-        This is one UPDATE, which waits up to the caller's lock_timeout for a transaction that moves the same pointer.
-        Staging reads the committed pointer, so a transaction can apply only one commit per dataset: stage several files
-        together.
+        This runs one UPDATE, which waits up to `lock_timeout` for another transaction that changes the same table. A
+        commit is prepared from the last committed state, so a transaction can apply only one commit per dataset. To
+        change several files, put them in one commit.
 
         Raises:
-            CommitConflict: the pointer has moved since staging. The caller must roll back and stage again.
+            CommitConflict: The table has changed since the commit was prepared. The caller must roll back and call
+                `stage` again.
         """
         self._database.fence.note_lake_commit(staged.dataset)
         with map_errors("commit to lake", staged.dataset):
@@ -248,7 +256,9 @@ class IcebergLake:
             )
 
     def publish(self, staged: StagedCommit) -> None:
-        """Apply a staged commit in its own transaction. Raises the same errors as `apply`."""
+        """Make a prepared Iceberg commit visible, in a transaction of its own. The errors are the same as for
+        `apply`.
+        """
         with self._database.transaction("commit to lake", staged.dataset) as connection:
             self.apply(connection, staged)
 
@@ -276,7 +286,7 @@ class IcebergLake:
         return {file.file_path for file in files if uuid_ids & set(file.lower_bounds or ())}
 
     def is_same_table(self, dataset: str, other: TableMetadata) -> bool:
-        """Return whether `other` describes the dataset's lake table, judging by its UUID or its location.
+        """Return whether `other` describes the dataset's Iceberg table, judging by its UUID or its location.
 
         Either match is enough, because a failover changes the location and a rebuild changes the UUID.
         """
@@ -293,7 +303,7 @@ class IcebergLake:
         return f"iceberg/{dataset}/"
 
     def exists(self, dataset: str) -> bool:
-        """Return whether the dataset has a lake table."""
+        """Return whether the dataset has an Iceberg table."""
         try:
             self.metadata_location(dataset)
         except NotFound:
@@ -301,7 +311,7 @@ class IcebergLake:
         return True
 
     def datasets(self) -> tuple[str, ...]:
-        """List the datasets that have a lake table."""
+        """List the datasets that have an Iceberg table."""
         with _map_errors("list lake tables", NAMESPACE):
             return tuple(sorted(name for _, name in self._catalog.list_tables(NAMESPACE)))
 
@@ -315,10 +325,11 @@ class IcebergLake:
         return [table.metadata_location, snapshot.manifest_list, *manifests]
 
     def snapshot_files(self, dataset: str) -> frozenset[str]:
-        """Return every object that a reader of the current metadata may still open. All others are orphans.
+        """Return the location of every file that a reader of the Iceberg table may still open.
 
-        These are the data files, manifests and manifest lists of every snapshot, the metadata file, and the earlier
-        ones in the metadata log. Staged commits are not included: only their age protects them.
+        This includes the data files, manifests and manifest lists of every snapshot, and the current and logged
+        metadata files. Files of commits that are still being prepared are not included. Only their young age protects
+        them from cleanup.
         """
         table = self._load_table(dataset)
         locations = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
@@ -334,12 +345,12 @@ class IcebergLake:
         return frozenset(locations)
 
     def expire_snapshots(self, dataset: str, older_than: datetime) -> int:
-        """Expire snapshots created before `older_than`, except the current one; return how many.
+        """Expire Iceberg snapshots created before `older_than`, except the current one, and return their number.
 
-        Changes only metadata, in its own transaction. The objects become orphans for the sweep.
+        Only the metadata changes, in a transaction of its own. The cleanup job deletes the unreferenced files later.
 
         Raises:
-            CommitConflict: there was a concurrent commit. Nothing was changed.
+            CommitConflict: There was a concurrent commit. Nothing was changed.
         """
         if older_than.tzinfo is None:
             raise ValueError("older_than needs a time zone: pyiceberg would take local time for UTC")
@@ -524,7 +535,7 @@ def _drop_partial_bounds(table: Table, metadata: TableMetadata, data_file: DataF
 
 @contextmanager
 def _map_errors(operation: str, dataset: str) -> Iterator[None]:
-    """Map the exceptions of pyiceberg and the catalog database. The object store's are already mapped."""
+    """Translate exceptions from PyIceberg and the catalog database into Tiering's errors."""
     try:
         with map_errors(operation, dataset):
             yield

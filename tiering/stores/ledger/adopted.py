@@ -1,7 +1,7 @@
-"""Read and write named JSON values in the table `tiering.adopted`.
+"""Store named JSON values in the table `tiering.adopted`, grouped by a `platform` name.
 
-The table holds the state of `tiering adopt`. Caches of other features use it too, under a `platform` name of their own.
-The functions run in the caller's transaction.
+The command `tiering adopt`, which takes over an existing application's data, keeps its state there. Other features use
+the table as a cache, each under its own `platform` name. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _adapter_of: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
 
 
 def read_adopted_value(connection: Connection, platform: str, name: str) -> Any:
-    """Return the value stored under `name` for an adopted platform, or None if there is none."""
+    """Return the JSON value stored under `platform` and `name` in the table `tiering.adopted`, or None."""
     statement = "SELECT value FROM tiering.adopted WHERE platform = %s AND name = %s"
     return fetch_value(connection, statement, (platform, name))
 
 
 def put_adopted_value(connection: Connection, platform: str, name: str, value: Any) -> None:
-    """Store or replace a JSON-serialisable value under `name` for an adopted platform."""
+    """Store a JSON value under `platform` and `name` in the table `tiering.adopted`, replacing any previous value."""
     statement = """INSERT INTO tiering.adopted (platform, name, value) VALUES (%s, %s, %s)
                    ON CONFLICT (platform, name) DO UPDATE SET value = excluded.value"""
     execute(connection, statement, (platform, name, Json(value)))

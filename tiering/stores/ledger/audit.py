@@ -1,4 +1,7 @@
-"""Read the audit trail with its hash chain. `units.append_audit` writes the rows, and PostgreSQL adds the links."""
+"""Read the audit trail and the chain of hashes that reveals any tampering with it.
+
+`units.append_audit` writes the audit rows, and PostgreSQL adds each row to the chain.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ WHERE action IN ('lift-hold', 'release', 'undo') AND dataset = ANY(%s)"""
 
 
 def read_chain_links(database: Postgres) -> Iterator[tuple[int | None, int, str | None, bytes]]:
-    """Yield (position, audit id, the row's canonical text, hash) in chain order, in bounded memory.
+    """Stream the audit trail in the order of its hash chain, as (position, audit ID, row as text, hash).
 
-    Rows without a link come last, with position None. A link without a row has the text None.
+    Audit rows that are missing from the chain come last, with the position None. If a chain entry's audit row is
+    missing, the text is None.
     """
     with (
         database.transaction("read", "the audit chain", read_only=True) as connection,
@@ -50,7 +54,10 @@ def read_chain_links(database: Postgres) -> Iterator[tuple[int | None, int, str 
 
 
 def read_chain_head(database: Postgres) -> tuple[int, str, datetime] | None:
-    """Return the chain's last position, its hash and the server's time; None if the chain is empty."""
+    """Return the position and hash of the last entry in the audit trail's hash chain, and the server's time.
+
+    Return None if the chain is empty.
+    """
     with database.transaction("read", "the audit chain's head", read_only=True) as connection:
         row = fetch_one(
             connection,
@@ -66,9 +73,9 @@ def audit_position(connection: Connection) -> int:
 
 
 def require_nothing_given_back(connection: Connection, dataset: str, position: int) -> None:
-    """Raise NotFound if an undo has returned rows to the hot tier since an audit position.
+    """Raise NotFound if an undo has moved rows back to the hot tier since the audit record with the ID `position`.
 
-    A reader that had already read the hot tier would miss those rows.
+    A query that had already finished reading the hot tier would miss those rows.
     """
     statement = "SELECT 1 FROM tiering.audit WHERE audit_id > %s AND action = %s AND dataset = %s LIMIT 1"
     if fetch_one(connection, statement, (position, GIVE_BACK, dataset)):
@@ -81,23 +88,26 @@ def require_nothing_given_back(connection: Connection, dataset: str, position: i
 
 
 def last_released_at(connection: Connection, datasets: Sequence[str]) -> datetime | None:
-    """Return when an operator last lifted a hold, ended a quarantine or ran an undo for these datasets.
+    """Return when an operator last lifted a legal hold, ended a quarantine or ran an undo for these datasets.
 
-    Each of these actions makes a unit due to be moved. Only the last 10,000 audit rows are searched.
+    Each of these actions can make old rows due to be moved. Only the last 10,000 audit rows are searched.
     """
     at: datetime | None = fetch_value(connection, _LAST_RELEASE, (list(datasets),))
     return at
 
 
 def list_audit_details(connection: Connection, action: str) -> list[tuple[str, dict[str, Any]]]:
-    """List the dataset and the details of each row of an action, oldest first."""
+    """List the dataset and the details of each audit record with the given action, oldest first."""
     return fetch(
         connection, "SELECT dataset, details FROM tiering.audit WHERE action = %s ORDER BY audit_id", (action,)
     )
 
 
 def list_abandoned_anchors(connection: Connection, action: str) -> list[tuple[int, str, datetime, list[Any]]]:
-    """List (audit id, actor, time, anchor keys) of an action's audit rows that record `abandoned_anchors`."""
+    """List the audit records of one action that declare saved hashes of the audit trail (anchors) to be abandoned.
+
+    Each entry holds the audit ID, the actor, the time and the keys of the anchors.
+    """
     return fetch(
         connection,
         """SELECT audit_id, actor, at, details->'abandoned_anchors' FROM tiering.audit

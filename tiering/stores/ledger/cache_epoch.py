@@ -19,16 +19,18 @@ _EPOCH = """epoch + CASE WHEN to_regproc('aurora_version') IS NULL
 _DISTRUST = "(extract(epoch FROM distrust_until) - extract(epoch FROM clock_timestamp()))::float8"
 
 POLL_EPOCH = f"SELECT {_EPOCH}, {_DISTRUST} FROM tiering.access_epoch"
-"""Returns the epoch, and for how many more seconds the cache is disabled."""
+"""The query for the cache's version number (epoch), and for how many more seconds the cache is disabled."""
 
 BEGIN_EPOCH = f"""
     UPDATE tiering.access_epoch
     SET epoch = epoch + 1, distrust_until = greatest(distrust_until, clock_timestamp() + $1 * interval '1 s')
     RETURNING {_EPOCH}, {_DISTRUST}"""
-"""Starts the next epoch and disables the cache for $1 seconds. Returns the same as `POLL_EPOCH`."""
+"""The statement that invalidates the clients' cache and disables it for $1 seconds. Its result is as for
+`POLL_EPOCH`.
+"""
 
 
 def advance_cache_epoch(connection: Connection) -> None:
-    """Start a new epoch, in the caller's transaction."""
+    """Invalidate the clients' cache by increasing its version number (epoch), in the caller's transaction."""
     # A random step, so that a restored ledger does not repeat an epoch of the abandoned history.
     execute(connection, "UPDATE tiering.access_epoch SET epoch = epoch + 1000 + floor(random() * 10000)")

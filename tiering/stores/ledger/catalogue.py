@@ -56,7 +56,7 @@ Two backups that are minutes apart cannot be extrapolated to a month.
 
 
 def read_mirrored_states(database: Postgres) -> dict[str, tuple[object, ...]]:
-    """Return backup ID → the columns that can change: state, time of the last test restore, and problem."""
+    """Read the state, last test restore time and problem of each backup in `tiering.backup`, by backup ID."""
     with database.transaction("mirror", "the backup catalogue", read_only=True) as connection:
         rows = fetch(connection, "SELECT backup_id, state, proven_at, problem FROM tiering.backup")
     return {row[0]: tuple(row[1:]) for row in rows}
@@ -71,9 +71,10 @@ def mirror_catalogue(database: Postgres, backup_ids: list[str], changed: Sequenc
 
 
 def newest_backup_times(connection: Connection, *, proven: bool = False) -> dict[tuple[str, str], datetime]:
-    """Return (store, source) → start time of the newest recoverable backup, or of the newest PROVEN one.
+    """Return the start time of the newest usable backup of each source, keyed by (store type, source name).
 
-    A backup that is dated in the future is left out: it would hide that no backup is taken any more.
+    With `proven`, only backups that passed a test restore count. Backups dated in the future are ignored, because they
+    would hide that backups have stopped.
     """
     rows = fetch(
         connection,

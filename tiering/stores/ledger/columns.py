@@ -1,8 +1,8 @@
-"""Record the history of a hot table's columns, and apply column changes to Tiering's companion tables.
+"""Record the history of a table's columns, and apply column changes to Tiering's own copies of the table.
 
-A companion (a sealed, warm, compressed or staging table) stores each column's field id in the column's comment, so the
-column can be identified after any rename or crash. `lifecycle/plan/columns.py` matches columns to field ids. Functions
-join the caller's transaction.
+These copies, called companion tables, hold rows that are being moved or are in the warm tier. Each of their columns has
+a permanent field ID in its comment, so it can be identified after a rename or a crash. `lifecycle/plan/columns.py`
+assigns the field IDs. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -48,7 +48,11 @@ _PRESENT_TYPE = f"""coalesce(
 
 @dataclass(frozen=True, slots=True)
 class WantedColumn:
-    """A column that a companion table should have. Its `default` is for existing rows and for older lake files."""
+    """The definition that a column should have in Tiering's copies of the application's table.
+
+    `default` is the value for existing rows, and for rows from Parquet files that were written before the column
+    existed.
+    """
 
     field_id: int
     name: str
@@ -58,16 +62,19 @@ class WantedColumn:
 
 
 def table_identity(connection: Connection, table: str) -> str:
-    """Return an identity that distinguishes a table from earlier ones of the same name.
+    """Return a string that distinguishes a PostgreSQL table from earlier tables with the same name.
 
-    While it is unchanged, attnums identify the same columns. It ends with the timeline, because a server may reuse an
-    attnum after point-in-time recovery.
+    As long as the string is unchanged, a column number (attnum) refers to the same column. The string includes the
+    server's timeline, because column numbers may be reused after a point-in-time recovery.
     """
     return identify_columns(connection, table)[1]
 
 
 def identify_columns(connection: Connection, table: str) -> tuple[list[tuple[int, str, str, bool]], str]:
-    """Return a table's `numbered_columns` and its `table_identity`, from one statement."""
+    """Return a table's columns, and a string that distinguishes the table from earlier tables with the same name.
+
+    Each column is given as (number, name, type, whether it is NOT NULL). Both results come from one statement.
+    """
     cluster = _CLUSTER if _may_read_control(connection) else "SELECT"
     rows = fetch(
         connection,
@@ -91,12 +98,15 @@ def _may_read_control(connection: Connection) -> bool:
 
 
 def without_timeline(identity: str) -> str:
-    """Strip the timeline from a table's identity. The rest survives a promotion or a point-in-time recovery."""
+    """Remove the PostgreSQL timeline from a table's identity string.
+
+    The remaining part stays the same after a standby is promoted or a point-in-time recovery is run.
+    """
     return ".".join(identity.split(".")[:3])
 
 
 def find_table_by_identity(connection: Connection, identity: str) -> str:
-    """Return the present `schema.name` of the table with an identity; empty if this database has none."""
+    """Return the current `schema.name` of the table that `table_identity` identified, or "" if it is not found."""
     statement = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                    WHERE c.oid::text = split_part(%s, '.', 2) AND relkind IN ('r', 'p')"""
     table: str = fetch_value(connection, statement, (identity,)) or ""
@@ -113,7 +123,7 @@ def find_missing_types(connection: Connection, pg_types: Sequence[str]) -> set[s
 
 
 def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeColumn]]:
-    """Return the recorded identity of the hot table, and every column that it has ever had."""
+    """Return the recorded identity string of the application's table, and every column that the table has ever had."""
     # Through JSON, so that a reader that may not migrate can use a ledger from before version 3.
     rows = fetch(
         connection,
@@ -144,14 +154,14 @@ def were_columns_renamed(connection: Connection, dataset: str, names: Mapping[in
 
 
 def column_history(connection: Connection, dataset: str) -> list[tuple[int, str]]:
-    """List each field id with every `name type` that the ledger has recorded for it."""
+    """List every name and type that a dataset's columns have had, as pairs of field ID and `name type`."""
     statement = """SELECT DISTINCT c.key::integer, c.value FROM tiering.audit, jsonb_each_text(details -> 'field_ids') c
                    WHERE action = 'columns' AND dataset = %s"""
     return fetch(connection, statement, (dataset,))
 
 
 def put_columns(connection: Connection, dataset: str, source: str, columns: Sequence[LakeColumn]) -> None:
-    """Insert or update the recorded columns. Columns are never removed."""
+    """Insert or update a dataset's column definitions in `tiering.lake_column`. Existing entries are never removed."""
     for column in columns:
         execute(
             connection,
@@ -186,7 +196,10 @@ def replace_columns(connection: Connection, dataset: str, source: str, columns: 
 
 
 def moved_without_column_until(connection: Connection, dataset: str, field_id: int, *, is_new: bool) -> datetime | None:
-    """Return the end of the newest unit that began to move before a column was recorded; None if there is none."""
+    """Return the time up to which rows were moved before Tiering knew of a column, or None if there are no such rows.
+
+    The result is the end of the newest time range whose move began before the column was recorded.
+    """
     until: datetime | None = fetch_value(
         connection,
         """WITH recorded AS (SELECT min(at) AS first_at, min(at) FILTER (WHERE details -> 'field_ids' ? %(id)s) AS at
@@ -201,7 +214,7 @@ def moved_without_column_until(connection: Connection, dataset: str, field_id: i
 
 
 def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
-    """Return field id → name of a companion's columns, omitting those without a field id."""
+    """Map field IDs to column names for one of Tiering's tables, by reading the IDs from the column comments."""
     rows = fetch(
         connection,
         """SELECT substr(d.description, %s)::integer, a.attname FROM pg_attribute a
@@ -214,7 +227,7 @@ def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
 
 
 def has_dropped_column(connection: Connection, table: str) -> bool:
-    """Return whether a column has been dropped from one of Tiering's companion tables.
+    """Return whether a column has been dropped from one of Tiering's copies of the application's table.
 
     Tiering never drops a column, but `DROP TYPE … CASCADE` does.
     """
@@ -230,7 +243,7 @@ def find_type_changes(connection: Connection, table: str, wanted: Sequence[Wante
 
 
 def are_columns_synced(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
-    """Return whether a companion exists and `sync_columns` would leave it as it is."""
+    """Return whether one of Tiering's tables exists and already has the wanted columns, types and field IDs."""
     statement = f"""SELECT col_description(to_regclass(%s), attnum), attname, pg_type, attnotnull
                     FROM ({NUMBERED_COLUMNS}) columns"""
     rows = fetch(connection, statement, (regclass(table), regclass(table)))
@@ -243,7 +256,9 @@ def are_columns_synced(connection: Connection, table: str, wanted: Sequence[Want
 
 
 def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
-    """Update a companion's columns by field id: rename, add, widen, allow NULL. Idempotent.
+    """Rename, add and widen a table's columns, and drop NOT NULL, so that they match the wanted columns.
+
+    Columns are matched by field ID. Repeating the call changes nothing.
 
     Renames go through temporary names, because two columns may have swapped names. Widening rewrites the table.
     """
@@ -294,7 +309,7 @@ def add_column(connection: Connection, table: str, column: WantedColumn) -> None
 
 
 def sync_defaults(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
-    """Give a table's columns the wanted defaults, for rows that are loaded from a lake file that lacks the column."""
+    """Set the default values of a table's columns, for loading rows from older Parquet files that lack a column."""
     with_default = {
         name for name, text in column_defaults(connection, table).items() if not text.startswith(("NULL", "(NULL"))
     }
@@ -306,14 +321,17 @@ def sync_defaults(connection: Connection, table: str, wanted: Sequence[WantedCol
 
 
 def tag_columns(connection: Connection, table: str, field_ids: Mapping[str, int]) -> None:
-    """Store the field ids of a table's columns, given by name."""
+    """Store each column's permanent field ID in the column's comment. `field_ids` maps column names to IDs."""
     for name, field_id in field_ids.items():
         column_name = sql.Identifier(*table.split(".", 1), name)
         execute_format(connection, "COMMENT ON COLUMN {} IS {}", column_name, sql.Literal(f"{_TAG}{field_id}"))
 
 
 def _match_columns(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> dict[int, str]:
-    """Match a companion's columns to the wanted ones by field id, or by name if they predate field id comments."""
+    """Map field IDs to a table's current column names.
+
+    The ID is read from the column's comment. An older column without such a comment is matched to `wanted` by name.
+    """
     tagged_names = tagged_columns(connection, table)
     untagged = {name for _, name, _, _ in numbered_columns(connection, table)} - set(tagged_names.values())
     by_name = {c.field_id: c.name for c in wanted if c.name in untagged and c.field_id not in tagged_names}

@@ -1,8 +1,9 @@
-"""Compacted lake files: one object that Iceberg readers see instead of several small ones.
+"""Record compacted Parquet files, each of which replaces several small files in an Iceberg table.
 
-The small objects remain the authoritative copies of their units, and are moved, merged, expired and erased
-individually. When one of them changes, `change_files` publishes the other parts again and drops the record of the
-compacted file in the same transaction; the sweep later deletes its object. Functions join the caller's transaction.
+The small files remain on S3 as the authoritative copies, and are changed, expired and erased individually. When a small
+file changes, `change_files` puts the other small files back into the Iceberg table and deletes the record of the
+compacted file in the same transaction. The cleanup job later deletes the file itself. The functions run in the caller's
+transaction.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from tiering.stores.postgres.connection import execute, fetch
 
 @dataclass(frozen=True, slots=True)
 class CompactedFile:
-    """A compacted file: one row of tiering.joined.
+    """A large Parquet file that replaces several small files in an Iceberg table, as recorded in `tiering.joined`.
 
     Attributes:
-        parts: the locations of the objects that it replaces.
+        parts: The S3 locations of the small files.
     """
 
     dataset: str
@@ -55,7 +56,9 @@ def put_compacted(connection: Connection, file: CompactedFile) -> None:
 
 
 def forget_compacted(connection: Connection, file: CompactedFile) -> None:
-    """Drop the record of a compacted file. Its object becomes an orphan once no snapshot refers to it."""
+    """Delete the record of a compacted Parquet file. The file can be cleaned up once no Iceberg snapshot refers to
+    it.
+    """
     execute(
         connection, "DELETE FROM tiering.joined WHERE dataset = %s AND location = %s", (file.dataset, file.location)
     )

@@ -1,4 +1,7 @@
-"""The ledger's copy of the compliance records, and the rows of holds and erasures that the records are made from."""
+"""Access the database's copy of the compliance records, which document legal holds and erasures of personal data.
+
+This module also reads the tables `tiering.hold` and `tiering.erasure`, from which the records are generated.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_v
 
 @dataclass(frozen=True, slots=True)
 class HoldRow:
-    """One row of tiering.hold, whether in force or lifted."""
+    """A legal hold, active or lifted, as stored in the table `tiering.hold`."""
 
     dataset: str
     begin: datetime | None
@@ -26,7 +29,7 @@ class HoldRow:
 
 @dataclass(frozen=True, slots=True)
 class ErasureRow:
-    """One row of tiering.erasure, without its certificate. `salt` is in hex."""
+    """A request to erase a person's data, as stored in `tiering.erasure`, without its certificate. `salt` is in hex."""
 
     erasure_id: int
     salt: str
@@ -38,14 +41,14 @@ class ErasureRow:
 
 
 def record_names(database: Postgres, kind: str) -> set[str]:
-    """List the names of the records of one kind, or of all if it is empty."""
+    """Return the names of the compliance records that start with `kind`. An empty `kind` returns all names."""
     with database.transaction("list", "compliance records", read_only=True) as connection:
         rows = fetch(connection, "SELECT name FROM tiering.compliance_record WHERE starts_with(name, %s)", (kind,))
     return {name for (name,) in rows}
 
 
 def record_bodies(database: Postgres, kind: str, names: Collection[str] | None = None) -> dict[str, bytes]:
-    """Read the records of one kind, or only those with the given names."""
+    """Read the contents of the compliance records whose names start with `kind`, optionally limited to `names`."""
     with database.transaction("read", "compliance records", read_only=True) as connection:
         rows = fetch(
             connection,
@@ -57,7 +60,7 @@ def record_bodies(database: Postgres, kind: str, names: Collection[str] | None =
 
 
 def put_records(database: Postgres, bodies: Mapping[str, bytes]) -> None:
-    """Add records in one transaction. Idempotent."""
+    """Insert compliance records in one transaction, skipping those that already exist."""
     if bodies:
         with database.transaction("write", "compliance records") as connection:
             # The rows are inserted in name order, so that two concurrent writers cannot deadlock.
@@ -70,7 +73,7 @@ def put_records(database: Postgres, bodies: Mapping[str, bytes]) -> None:
 
 
 def hold_rows(database: Postgres) -> list[HoldRow]:
-    """List every hold that the ledger knows."""
+    """List all recorded legal holds, including those that have been lifted."""
     with database.transaction("list", "holds", read_only=True) as connection:
         rows = fetch(
             connection,
@@ -81,7 +84,7 @@ def hold_rows(database: Postgres) -> list[HoldRow]:
 
 
 def erasure_rows(database: Postgres) -> list[ErasureRow]:
-    """List every erasure that the ledger knows, oldest first."""
+    """List all recorded erasures of personal data, oldest first."""
     with database.transaction("list", "erasures", read_only=True) as connection:
         rows = fetch(
             connection,
@@ -92,7 +95,7 @@ def erasure_rows(database: Postgres) -> list[ErasureRow]:
 
 
 def erasure_certificate(database: Postgres, erasure_id: int) -> dict[str, Any] | None:
-    """Read an erasure's certificate; None while it is open."""
+    """Return the certificate that documents an erasure of personal data, or None if the erasure is unfinished."""
     with database.transaction("read", f"erasure {erasure_id}", read_only=True) as connection:
         statement = "SELECT certificate FROM tiering.erasure WHERE erasure_id = %s"
         certificate: dict[str, Any] | None = fetch_value(connection, statement, (erasure_id,))

@@ -1,9 +1,8 @@
-"""Store how many document conflicts each collection has, and which conflicts its owner has resolved.
+"""Store how many document conflicts each MongoDB collection has, and which conflicts a user has resolved.
 
-A conflict is a hot document that may not replace the moved document with the same `_id`. Functions join the caller's
-transaction.
-
-Losing these records is safe: conflicts are found by comparing documents. Readers may meet a ledger that lacks them.
+A conflict is a newly written document that may not replace the already moved document with the same `_id`. Losing these
+records is safe, because conflicts are found by comparing the documents. In an older installation, the tables may not
+exist yet. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from tiering.stores.postgres.partitions import relation_exists
 
 
 def read_conflict_count(connection: Connection, dataset: str) -> int:
-    """Return how many conflicts the last check found."""
+    """Return how many documents conflicted with their already moved versions at the last check."""
     if not relation_exists(connection, "tiering.conflict_check"):
         return 0
     row = fetch_one(connection, "SELECT conflict_count FROM tiering.conflict_check WHERE dataset = %s", (dataset,))
@@ -26,7 +25,7 @@ def read_conflict_count(connection: Connection, dataset: str) -> int:
 
 
 def put_conflict_count(connection: Connection, dataset: str, count: int, *, is_partial: bool = False) -> None:
-    """Record the result of a check. A partial check never lowers the count."""
+    """Record how many documents conflict with their already moved versions. A partial check never lowers the count."""
     statement = """INSERT INTO tiering.conflict_check AS c VALUES (%s, %s, now()) ON CONFLICT (dataset) DO UPDATE
                    SET conflict_count = excluded.conflict_count, checked_at = excluded.checked_at
                    WHERE NOT %s OR c.conflict_count < excluded.conflict_count"""
@@ -34,14 +33,14 @@ def put_conflict_count(connection: Connection, dataset: str, count: int, *, is_p
 
 
 def has_clean_check(connection: Connection, dataset: str, age_max: timedelta) -> bool:
-    """Return whether a recent check found no conflict."""
+    """Return whether a check within `age_max` found no document that conflicts with its already moved version."""
     statement = """SELECT 1 FROM tiering.conflict_check
                    WHERE dataset = %s AND conflict_count = 0 AND checked_at > now() - %s"""
     return fetch_one(connection, statement, (dataset, age_max)) is not None
 
 
 def list_resolutions(connection: Connection, dataset: str) -> set[bytes]:
-    """Return the digests of the resolved conflicts."""
+    """Return the hashes of the conflicts between new and moved documents that a user has resolved."""
     if not relation_exists(connection, "tiering.conflict_resolution"):
         return set()
     rows = fetch(connection, "SELECT digest FROM tiering.conflict_resolution WHERE dataset = %s", (dataset,))
@@ -49,12 +48,12 @@ def list_resolutions(connection: Connection, dataset: str) -> set[bytes]:
 
 
 def put_resolutions(connection: Connection, dataset: str, digests: Iterable[bytes]) -> None:
-    """Record conflicts as resolved. Idempotent."""
+    """Record conflicts between new and moved documents as resolved, given their hashes. Repeating the call is safe."""
     statement = "INSERT INTO tiering.conflict_resolution SELECT %s, unnest(%s::bytea[]) ON CONFLICT DO NOTHING"
     execute(connection, statement, (dataset, list(digests)))
 
 
 def forget_resolutions(connection: Connection, dataset: str, digests: Iterable[bytes]) -> None:
-    """Remove resolutions that no longer apply to any document."""
+    """Delete the records of resolved document conflicts that no longer apply to any document."""
     statement = "DELETE FROM tiering.conflict_resolution WHERE dataset = %s AND digest = ANY(%s::bytea[])"
     execute(connection, statement, (dataset, list(digests)))

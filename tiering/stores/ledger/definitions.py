@@ -28,15 +28,15 @@ _DEPENDENT_UNITS = """
           AND (%(all_trash)s OR (transition <> 'untier' AND NOT details ? 'undone'))) units"""
 
 UNITS_AWAY = _DEPENDENT_UNITS % {"dataset": "$1", "in_lake": "false", "all_trash": "false"}
-"""The client's query for the number of units that depend on the definition of dataset $1."""
+"""The query that counts the moved time ranges of dataset $1, which depend on the dataset's recorded definition."""
 
 
 def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dict[str, str]]:
-    """Return two dicts by dataset name: the recorded definitions, and table identities.
+    """Read each dataset's recorded definition, which holds settings such as its table and time column.
 
-    The second dict covers only datasets whose columns are recorded, but whose definition is not.
-
-    A standby's or a restored ledger may be of an earlier version, and have no definitions.
+    Return two dicts by dataset name. The first holds the definitions. The second holds the identity string of the
+    table, for datasets that have recorded columns but no definition. Definitions can be missing on a standby or a
+    restored server whose metadata is from an earlier release.
     """
     if not has_ledger_table(connection, "tiering.lake_column"):
         return {}, {}
@@ -59,7 +59,7 @@ def put_definition(connection: Connection, dataset: str, definition: Definition)
 def has_been_installed(connection: Connection, dataset: str) -> bool:
     """Return whether a dataset has been installed, as shown by its recorded definition.
 
-    A recorded move counts too, because the ledgers of earlier releases contain no definitions.
+    A recorded move counts too, because earlier releases did not record definitions.
     """
     return any(
         fetch(connection, f"SELECT FROM {table} WHERE dataset = %s LIMIT 1", (dataset,))
@@ -69,7 +69,10 @@ def has_been_installed(connection: Connection, dataset: str) -> bool:
 
 
 def list_recorded_collections(connection: Connection, dataset: str) -> set[str]:
-    """List the collections that a dataset's units, open moves, trash and read copies are in."""
+    """List the MongoDB collections in which Tiering has stored documents of a dataset.
+
+    This covers the warm tier, unfinished moves, old copies kept for undo, and temporary copies of cold data.
+    """
     statement = """
         SELECT location FROM tiering.unit WHERE dataset = %(dataset)s AND tier = 'warm'
         UNION SELECT location FROM tiering.rehydrated WHERE dataset = %(dataset)s
@@ -81,14 +84,15 @@ def list_recorded_collections(connection: Connection, dataset: str) -> set[str]:
 
 
 def block_new_moves(connection: Connection) -> None:
-    """Keep moves from being recorded until the transaction ends."""
+    """Prevent any move from being started or updated until the transaction ends, by locking `tiering.move`."""
     execute(connection, "LOCK TABLE tiering.move IN SHARE MODE")
 
 
 def count_dependent_units(connection: Connection, dataset: str, *, in_lake: bool, all_trash: bool) -> int:
-    """Count the units that have left the hot tier, are leaving it, or have trash that an undo could bring back.
+    """Count the time ranges that have left the hot tier, are leaving it, or have old copies that an undo could restore.
 
-    `in_lake` counts only those with lake files. `all_trash` also counts trash that is merely waiting for the sweep.
+    With `in_lake`, only time ranges with Parquet files are counted. With `all_trash`, old copies that are merely
+    waiting to be deleted count too.
     """
     if not existing_relations(connection, ["tiering.unit"]):
         return 0
@@ -97,7 +101,7 @@ def count_dependent_units(connection: Connection, dataset: str, *, in_lake: bool
 
 
 def count_stored_units(connection: Connection) -> list[tuple[str, int, int]]:
-    """List each dataset that has warm or cold units, with the number of those units and of their rows."""
+    """List each dataset that has warm or cold data, with the number of moved time ranges and the number of rows."""
     if not existing_relations(connection, ["tiering.unit"]):
         return []
     statement = """SELECT dataset, count(*), sum(row_count)::bigint FROM tiering.unit
@@ -106,7 +110,7 @@ def count_stored_units(connection: Connection) -> list[tuple[str, int, int]]:
 
 
 def list_unswept_discards(connection: Connection) -> list[str]:
-    """List the datasets whose trash has rows from `tiering discard`."""
+    """List the datasets for which rows removed by `tiering discard` are still kept for undo."""
     if not existing_relations(connection, ["tiering.trash"]):
         return []
     statement = """SELECT DISTINCT t.dataset FROM tiering.trash t JOIN tiering.move USING (move_id)

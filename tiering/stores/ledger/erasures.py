@@ -32,7 +32,9 @@ def next_erasure_id(database: Postgres) -> int:
 
 
 def put_erasure(database: Postgres, row: ErasureRow, actor: str, action: str) -> int:
-    """Insert an open erasure and return its id. If `row.erasure_id` is already taken, a new id is assigned."""
+    """Record the start of an erasure of personal data, and return its ID. If the given ID is taken, a new one is
+    used.
+    """
     with database.transaction("open", "erasure") as connection:
         # An erasure that is reapplied after a restore keeps its id, which the restored sequence must not issue again.
         last_id = fetch_value(connection, f"SELECT pg_sequence_last_value({_SEQUENCE})")
@@ -54,7 +56,7 @@ def put_erasure(database: Postgres, row: ErasureRow, actor: str, action: str) ->
 
 
 def restore_places(database: Postgres, erasure_id: int, places: Sequence[Mapping[str, Any]]) -> None:
-    """Record the locations that a certificate lists."""
+    """Recreate the records of the storage locations that an erasure covered, from the list in its certificate."""
     with database.transaction("record places of", "erasure") as connection:
         execute(
             connection,
@@ -69,7 +71,7 @@ def restore_places(database: Postgres, erasure_id: int, places: Sequence[Mapping
 
 
 def record_regions(database: Postgres, erasure_id: int, deleted_counts: Mapping[str, int]) -> None:
-    """Record how many objects were deleted in each other region."""
+    """Record how many S3 objects an erasure of personal data deleted in each of the other regions."""
     with database.transaction("note", "erasure") as connection:
         for region, count in deleted_counts.items():
             record_place(connection, erasure_id, region, "region", "", None, 0)
@@ -107,14 +109,17 @@ def has_erasure_since(database: Postgres, at: datetime) -> bool:
 
 
 def checked_keys(database: Postgres, digest: str) -> set[str]:
-    """Return the keys of the lake objects known to contain no erased data, for the erasures with this digest."""
+    """Return the keys of the S3 files that have been checked and contain no data of erased people.
+
+    `digest` identifies the set of erasures that the files were checked against.
+    """
     with database.transaction("list", "checked objects", read_only=True) as connection:
         rows = fetch(connection, "SELECT object_key FROM tiering.erasure_checked WHERE erasures = %s", (digest,))
     return {key for (key,) in rows}
 
 
 def put_checked_keys(database: Postgres, keys: Collection[str], digest: str) -> None:
-    """Record that these lake objects contain no data covered by the erasures that `digest` identifies.
+    """Record that these S3 files contain no data of the people whose erasures `digest` identifies.
 
     Checks that were recorded under any other digest are deleted.
     """
@@ -125,7 +130,9 @@ def put_checked_keys(database: Postgres, keys: Collection[str], digest: str) -> 
 
 
 def list_scanned_pieces(database: Postgres) -> set[str]:
-    """Return the hashes of the pieces of data that an unfinished search for a person's traces found clean."""
+    """Return the hashes that identify the data that an unfinished search for an erased person has already found
+    clean.
+    """
     return checked_keys(database, _SCAN)
 
 
@@ -137,7 +144,9 @@ def put_scanned_piece(database: Postgres, piece_hash: str) -> None:
 
 
 def forget_scanned_pieces(database: Postgres) -> None:
-    """Make the next search for traces read everything."""
+    """Discard the saved progress of the search for an erased person's data, so that the next search reads
+    everything.
+    """
     with database.transaction("reset", "the search for traces") as connection:
         execute(connection, "DELETE FROM tiering.erasure_checked WHERE erasures = %s", (_SCAN,))
 
@@ -170,7 +179,7 @@ def record_place(
 def record_outcome(
     connection: Connection, erasure_id: int, place: str, details: Mapping[str, Any], state: str = "ERASED"
 ) -> None:
-    """Record a location as `ERASED` or `KEPT`, in the caller's transaction."""
+    """Record whether a person's data in one storage location was `ERASED` or `KEPT`, in the caller's transaction."""
     execute(
         connection,
         """UPDATE tiering.erasure_place SET state = %s, details = details || %s::jsonb,
@@ -180,7 +189,7 @@ def record_outcome(
 
 
 def list_places(database: Postgres, erasure_id: int) -> list[dict[str, Any]]:
-    """List the locations of an erasure, sorted by store and name."""
+    """List the storage locations in which an erasure found a person's data, sorted by storage system and name."""
     with database.transaction("list places of", "erasure", read_only=True) as connection:
         rows = fetch(
             connection,
@@ -193,7 +202,9 @@ def list_places(database: Postgres, erasure_id: int) -> list[dict[str, Any]]:
 
 
 def close_erasure(database: Postgres, erasure_id: int, certificate: Mapping[str, Any], sha256: str, actor: str) -> None:
-    """Store the certificate and add its hash to the audit chain, in one transaction."""
+    """Mark an erasure of personal data as done, store its certificate, and add the certificate's hash to the audit
+    trail.
+    """
     with database.transaction("close", "erasure") as connection:
         closed_count = execute(
             connection,
