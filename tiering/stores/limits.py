@@ -21,7 +21,7 @@ PLAIN_BYTES_MAX = 72 << 20
 
 RECORD_RATIO_MAX = 16
 LOG_RATIO_MAX = 256
-"""Maximum compression ratios of large data: names and hashes compress badly, logs and columns well."""
+"""The highest compression ratio accepted for large logs and columns, which compress better than names and hashes."""
 
 JSON_VALUES_MAX = 1_000_000
 JSON_BYTES_PER_VALUE = 16
@@ -31,7 +31,7 @@ The count is limited because each parsed value takes up to 80 bytes of memory.
 """
 
 _CHUNK_BYTES = 16 << 10
-"""Input decompressed per step. Deflate expands it at most a thousandfold."""
+"""How many compressed bytes are decompressed at a time. Deflate can expand them about a thousandfold."""
 
 NESTED_MAX = 4_000_000
 """Maximum lists and maps in a msgpack value. An empty one takes one byte encoded and 64 in memory."""
@@ -131,7 +131,7 @@ _CONTAINERS = bytes(range(0x80, 0xA0))
 
 
 def check_msgpack_nesting(encoded: bytes) -> None:
-    """Reject a msgpack value that may consist of many empty lists. msgpack itself checks the length of long ones.
+    """Reject a msgpack value that may contain so many small lists and maps that decoding it would exhaust memory.
 
     Raises:
         ValueError: the value may contain more than NESTED_MAX lists and maps.

@@ -1,4 +1,6 @@
-"""The cores and the memory that this process may use. `root` is the directory with `proc` and `sys`.
+"""Find out how many CPU cores and how much memory this process may use, taking cgroup limits into account.
+
+The functions' `root` argument is the directory that contains `proc` and `sys`.
 
 Source: https://docs.kernel.org/admin-guide/cgroup-v2.html and cgroup-v1/memory.html
 """
@@ -12,7 +14,9 @@ from pathlib import Path
 
 
 def count_cores(root: Path = Path("/")) -> int:
-    """Return the cores of the process's affinity mask, or its cgroup's CPU quota, rounded up, if that is less."""
+    """Return how many CPU cores this process may use, considering its CPU affinity and its cgroup quota (rounded
+    up).
+    """
     limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
     for values in _read_cgroups(root, "cpu", ["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
         match values:

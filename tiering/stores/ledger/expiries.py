@@ -1,6 +1,6 @@
-"""Ledger queries for detecting unusual expiries of data, and for keeping the expired rows in the trash.
+"""Queries for detecting that an unusual amount of data has expired, and for keeping that data longer for undo.
 
-An expiry deletes rows that are past their retention. Functions join the caller's transaction.
+An expiry removes rows that are past their retention period. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ _IS_OPEN = "state NOT IN ('COMMITTED', 'RECLAIMED')"
 
 
 def list_recent_runs(connection: Connection, dataset: str, since: datetime) -> list[tuple[datetime, int, int]]:
-    """List (time, unit count, row count) for each run that expired data at or after `since`, oldest first.
+    """List (time, number of time ranges, number of rows) for each run that expired data since `since`, oldest first.
 
-    Expiries of late rows are excluded, as are expiries that were accepted or undone.
+    Expiries that an operator accepted or undid are left out. So are expiries of rows that were written into an already
+    expired time range.
     """
     return fetch(
         connection,
@@ -34,13 +35,16 @@ def list_recent_runs(connection: Connection, dataset: str, since: datetime) -> l
 
 
 def update_open_expiries(connection: Connection, dataset: str, details: ExpiryDetails) -> None:
-    """Add details to the dataset's open expiries."""
+    """Merge `details` into the records of all unfinished moves that expire data of this dataset."""
     statement = f"UPDATE tiering.move SET details = details || %(details)s::jsonb WHERE {_EXPIRIES} AND {_IS_OPEN}"
     execute(connection, statement, {"dataset": dataset, "details": json.dumps(details.to_json())})
 
 
 def note_overdue_arrival(connection: Connection, dataset: str, begins: Sequence[datetime], at: datetime) -> None:
-    """Record in these units' unfinished moves that the rows leaving the hot tier are already past retention."""
+    """Record that rows are already past their retention period while they are being moved out of the hot tier.
+
+    The time `at` is saved in the unfinished moves of the time ranges that start at `begins`.
+    """
     # The stored details are the right operand, so a time that was recorded earlier is kept.
     statement = f"""UPDATE tiering.move SET details = %s::jsonb || details
                     WHERE dataset = %s AND begin_at = ANY(%s) AND {_IS_OPEN}"""
@@ -48,16 +52,19 @@ def note_overdue_arrival(connection: Connection, dataset: str, begins: Sequence[
 
 
 def overdue_arrivals(connection: Connection, dataset: str, begins: Sequence[datetime]) -> dict[datetime, datetime]:
-    """Return the latest time that `note_overdue_arrival` recorded for each of these units that has one."""
+    """Return when the rows of each time range were last found to be past their retention on leaving the hot tier.
+
+    The result is keyed by the start of the time range, and omits ranges for which this never happened.
+    """
     statement = """SELECT begin_at, max((details->>'overdue_at')::timestamptz) FROM tiering.move
                    WHERE dataset = %s AND begin_at = ANY(%s) AND details ? 'overdue_at' GROUP BY 1"""
     return dict(fetch(connection, statement, (dataset, list(begins))))
 
 
 def keep_trash(connection: Connection, dataset: str, since: datetime, until: datetime) -> None:
-    """Keep the data that expired at or after `since` in the trash until `until`.
+    """Keep the data that expired at or after `since` until `until`, so that the expiry can still be undone.
 
-    Trash that already has a `keep_until` time is not changed.
+    Data that already has a `keep_until` time is not changed.
     """
     execute(
         connection,
@@ -68,9 +75,9 @@ def keep_trash(connection: Connection, dataset: str, since: datetime, until: dat
 
 
 def accept_expiries(connection: Connection, dataset: str) -> int:
-    """Mark all of a dataset's expiries so far as intended, and stop keeping their trash for longer.
+    """Confirm that all of a dataset's expiries so far were intended, so that the expired data is no longer kept longer.
 
-    Return the number of units whose trash was being kept.
+    Return the number of time ranges whose data was being kept.
     """
     statement = f"""UPDATE tiering.move SET details = details - 'keep_until' - 'unusual' || '{{"accepted": true}}'
                     WHERE {_EXPIRIES}"""
@@ -83,14 +90,18 @@ def accept_expiries(connection: Connection, dataset: str) -> int:
 
 
 def count_kept_units(connection: Connection) -> dict[str, int]:
-    """Count each dataset's units whose trash is being kept after an unusual expiry."""
+    """Count, per dataset, the time ranges whose expired rows are kept longer because the expiry looked like a
+    mistake.
+    """
     statement = """SELECT dataset, count(DISTINCT begin_at) FROM tiering.trash
                    WHERE reclaimed_at IS NULL AND move_id > 0 AND keep_until > clock_timestamp() GROUP BY 1"""
     return dict(fetch(connection, statement))
 
 
 def last_discard_move_id(connection: Connection, dataset: str) -> int:
-    """Return the id of the last expiry by `tiering discard` that was not undone; 0 if there is none."""
+    """Return the ID of the last move with which `tiering discard` removed rows, ignoring undone moves. Return 0 if
+    none.
+    """
     statement = """SELECT coalesce(max(move_id), 0) FROM tiering.move
                    WHERE dataset = %s AND details ? 'is_discard' AND NOT details ? 'undone'"""
     return int(fetch_value(connection, statement, (dataset,)))

@@ -1,4 +1,4 @@
-"""Read and lock the legal holds of the ledger. Functions join the caller's transaction."""
+"""Read and lock the legal holds in the table `tiering.hold`. The functions run in the caller's transaction."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from tiering.model.holds import Hold
 from tiering.stores.postgres.connection import execute, fetch
 
 HOLD_END = "(to_jsonb(hold) ->> 'end_at')::timestamptz"
-"""The column `end_at`, or NULL on a standby whose ledger is of an earlier version."""
+"""The SQL for a legal hold's `end_at` column. It gives NULL if an older schema version lacks the column."""
 
 
 def lock_holds(connection: Connection) -> None:
-    """Keep holds from being placed or lifted until the transaction ends."""
+    """Prevent legal holds from being placed or lifted until the transaction ends."""
     execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
 
 
 def list_holds(connection: Connection) -> list[Hold]:
-    """List the active holds."""
+    """List the active legal holds of all datasets."""
     statement = f"""SELECT dataset, begin_at, reason, placed_by, {HOLD_END} FROM tiering.hold
                     WHERE released_at IS NULL ORDER BY dataset, begin_at NULLS FIRST"""
     return [Hold(*row) for row in fetch(connection, statement)]
@@ -33,7 +33,7 @@ def set_hold_end(connection: Connection, dataset: str, begin: datetime, end: dat
 
 
 def read_unit_ends(connection: Connection, dataset: str) -> dict[datetime, datetime]:
-    """Map the start of each unit that has ever moved to the latest end that it has had."""
+    """Map the start of each time range that has ever been moved to the latest end time recorded for that range."""
     statement = """SELECT begin_at, max(end_at) FROM (
                        SELECT begin_at, end_at FROM tiering.unit WHERE dataset = %(dataset)s
                        UNION ALL SELECT begin_at, end_at FROM tiering.move WHERE dataset = %(dataset)s) units

@@ -1,8 +1,7 @@
-"""Check whether the ledger is installed and has been used, and store its copy of the ownership claim.
+"""Check whether Tiering's metadata tables are installed and in use, and store the ownership claim in them.
 
-The claim is the record that says which database owns the buckets.
-
-Functions join the caller's transaction.
+The ownership claim is the record that says which database owns the S3 buckets. The functions run in the caller's
+transaction.
 """
 
 from __future__ import annotations
@@ -23,37 +22,40 @@ CLAIM_QUERY = "SELECT claim::text FROM tiering.installation"
 
 
 def is_ledger_installed(connection: Connection) -> bool:
-    """Return whether the database has a ledger of any version."""
+    """Return whether Tiering's metadata tables (the ledger) exist in this database, in any version."""
     return relation_exists(connection, "tiering.unit")
 
 
 def known_datasets(connection: Connection) -> list[str]:
-    """List the datasets recorded in the ledger, including any that were removed from the policy."""
+    """List the datasets in Tiering's metadata tables, including any that have since been removed from the policy
+    file.
+    """
     statement = "SELECT dataset FROM tiering.lake_column UNION SELECT dataset FROM tiering.move"
     return [name for (name,) in fetch(connection, statement)]
 
 
 def has_recorded_table(connection: Connection, dataset: str) -> bool:
-    """Return whether a dataset has been installed as a table."""
+    """Return whether a dataset has been installed as a PostgreSQL table, as shown by its recorded columns."""
     has_columns = fetch(connection, "SELECT FROM tiering.lake_column WHERE dataset = %s LIMIT 1", (dataset,))
     return bool(has_columns) and has_been_installed(connection, dataset)
 
 
 def has_uninstall_begun(connection: Connection) -> bool:
-    """Return whether the ledger's last change is the start of an uninstall."""
+    """Return whether the latest record in the audit trail is the start of an uninstall."""
     last_action = fetch_value(connection, "SELECT action FROM tiering.audit ORDER BY audit_id DESC LIMIT 1")
     return bool(last_action == "uninstall")
 
 
 def has_backups(connection: Connection) -> bool:
-    """Return whether this installation has backed up PostgreSQL, and therefore owns the WAL archiver's slot."""
+    """Return whether this installation has backed up PostgreSQL, and so owns the WAL archiver's replication slot."""
     return bool(fetch(connection, "SELECT FROM tiering.backup WHERE store = 'postgresql' LIMIT 1"))
 
 
 def replace_claim(connection: Connection, installation_id: str, claim_json: str, previous_token: str) -> bool:
-    """Store an ownership claim by compare-and-set, and return whether that succeeded.
+    """Replace the record of which database owns the buckets (the claim), and return whether that succeeded.
 
-    It fails if the stored claim's token is neither `previous_token` nor the new claim's token.
+    This is a compare-and-set. It fails if the stored claim's token is neither `previous_token` nor the new claim's
+    token.
     """
     statement = """INSERT INTO tiering.installation AS old (installation_id, claim) VALUES (%s, %s)
                    ON CONFLICT (is_only_row) DO UPDATE
@@ -63,24 +65,30 @@ def replace_claim(connection: Connection, installation_id: str, claim_json: str,
 
 
 def has_units_or_marks(connection: Connection) -> bool:
-    """Return whether this role can see a unit or a high-water mark."""
+    """Return whether the current role can see a record of moved data, or a high-water mark (a counter to detect
+    restores).
+    """
     return any(_select_if_readable(connection, table, "true", "LIMIT 1") for table in ("unit", "mark"))
 
 
 def has_lake_files(connection: Connection) -> bool:
-    """Return whether this role can see a unit that has a file in the lake."""
+    """Return whether the current role can see a record of any Parquet file in the cold tier."""
     return bool(_select_if_readable(connection, "unit", "true", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1"))
 
 
 def list_table_identities(connection: Connection) -> list[str]:
-    """List the recorded identities of the hot tables, if this role can see them."""
+    """List the recorded identity strings of the application's tables. The list is empty if the role may not read
+    them.
+    """
     return [str(source) for (source,) in _select_if_readable(connection, "lake_column", "DISTINCT source")]
 
 
 def _select_if_readable(
     connection: Connection, table: str, columns: str, clauses: str = ""
 ) -> list[tuple[object, ...]]:
-    """Read a table of the ledger. Return no rows if it does not exist, or if the role may not read it."""
+    """Select from one of Tiering's metadata tables. Return no rows if the table is missing or the role may not read
+    it.
+    """
     if not fetch_value(connection, f"SELECT {_MAY_READ.format(table)}"):
         return []
     return fetch(connection, f"SELECT {columns} FROM tiering.{table} {clauses}")

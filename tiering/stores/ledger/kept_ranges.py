@@ -1,4 +1,7 @@
-"""The time ranges that `tiering untier` keeps in the hot tier. Functions join the caller's transaction."""
+"""Record the time ranges that `tiering untier` has moved back to the application's table, and that must stay there.
+
+The functions run in the caller's transaction.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,9 @@ from tiering.stores.postgres.connection import execute, fetch, take_advisory_loc
 
 
 def kept_ranges(connection: Connection, dataset: str) -> list[tuple[datetime, datetime]]:
-    """List the time ranges of a dataset that `tiering untier` keeps in the hot tier, in order.
+    """List the time ranges that `tiering untier` has moved back to the hot tier and excluded from further moves.
 
-    The list is empty if the ledger has not been migrated yet.
+    The list is in time order. It is empty if the metadata tables are of an older version that lacks this record.
     """
     if not has_ledger_table(connection, "tiering.kept_hot"):
         return []
@@ -39,7 +42,7 @@ def list_ranges_kept_by(connection: Connection, dataset: str, actor_prefix: str)
 
 
 def set_range_kept(connection: Connection, dataset: str, begin: datetime, end: datetime, *, is_kept: bool) -> None:
-    """Start or stop keeping a time range in the hot tier. Waits for schedulers that are recording moves."""
+    """Start or stop keeping a time range in the hot tier. First wait for any run that is recording new moves."""
     take_advisory_lock(connection, Lock.KEPT_RANGES.format(dataset))
     execute(connection, "INSERT INTO tiering.kept_hot VALUES (%s, '{}') ON CONFLICT DO NOTHING", (dataset,))
     change = f"ranges {'+' if is_kept else '-'} tstzmultirange(tstzrange(%s, %s))"

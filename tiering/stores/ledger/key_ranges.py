@@ -1,9 +1,8 @@
-"""Store the minimum and maximum of each key column in a cold unit's Parquet file.
+"""Store the minimum and maximum of each key column in a Parquet file, so that searches can skip the file.
 
-The ranges are stored only in the `key_ranges` member of the unit's fingerprint. Every release of Tiering replaces the
-fingerprint when it replaces the file, so a range never describes another file or outlives an erased row.
-
-Functions join the caller's transaction.
+The values are stored inside the file's checksum record, `tiering.unit.fingerprint`. Every release of Tiering replaces
+that record when it replaces the file, so the values never describe another file or outlive an erased row. The functions
+run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -19,14 +18,17 @@ from tiering.stores.postgres.connection import execute, fetch
 
 
 def put_key_ranges(connection: Connection, record: UnitRecord, ranges: Mapping[int, tuple[Any, Any]]) -> None:
-    """Record a file's (minimum, maximum) of each key column, by field id, unless the file has been replaced."""
+    """Record the minimum and maximum of each key column in a Parquet file. Do nothing if the file has been replaced.
+
+    `ranges` maps a column's field ID to (minimum, maximum).
+    """
     statement = """UPDATE tiering.unit SET fingerprint = jsonb_set(fingerprint, '{key_ranges}', %s)
                    WHERE dataset = %s AND begin_at = %s AND tier = 'cold' AND location = %s"""
     execute(connection, statement, (json.dumps(ranges), record.unit.dataset, record.unit.begin, record.location))
 
 
 def read_key_ranges(connection: Connection, records: Sequence[UnitRecord], field_id: int) -> dict[str, list[Any]]:
-    """Return file location → [minimum, maximum] of a key column, omitting files without a recorded range.
+    """Map each Parquet file's location to the recorded [minimum, maximum] of a key column, if there is one.
 
     All `records` must belong to one dataset.
     """
@@ -38,7 +40,7 @@ def read_key_ranges(connection: Connection, records: Sequence[UnitRecord], field
 
 
 def list_files_without_ranges(connection: Connection, dataset: str) -> set[str]:
-    """Return the locations of the cold units for which `put_key_ranges` has yet to be called."""
+    """Return the locations of the Parquet files whose minimum and maximum keys have not been recorded yet."""
     statement = """SELECT location FROM tiering.unit
                    WHERE dataset = %s AND tier = 'cold' AND NOT fingerprint ? 'key_ranges'"""
     return {location for (location,) in fetch(connection, statement, (dataset,))}

@@ -1,6 +1,6 @@
-"""Read and update the Iceberg catalog's metadata pointers, and list the lake files that the ledger uses.
+"""Read and update the Iceberg catalog's metadata pointers, and list the Parquet files that Tiering refers to.
 
-The catalog's tables are in the ledger's schema.
+The catalog's tables are in the PostgreSQL schema `tiering`, together with Tiering's own metadata tables.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _REFERENCED_FILES = """
 
 
 def read_table_pointers(database: Postgres) -> dict[str, str]:
-    """Return the metadata location of every lake table, by dataset."""
+    """Return the location of the current metadata file of every Iceberg table, by dataset."""
     with database.transaction("read", "lake catalog", read_only=True) as connection:
         if fetch(connection, "SELECT to_regclass('tiering.iceberg_tables')") == [(None,)]:
             return {}
@@ -47,7 +47,7 @@ def forget_lake_table(connection: Connection, dataset: str) -> None:
 
 
 def list_unit_files(connection: Connection, dataset: str, locations: Collection[str]) -> list[tuple[str, int, int]]:
-    """List (location, bytes, rows) for the cold units at these locations, oldest first."""
+    """List (location, size in bytes, row count) for the given Parquet files of a dataset, oldest data first."""
     return fetch(
         connection,
         """SELECT location, size_bytes, row_count FROM tiering.unit
@@ -57,5 +57,8 @@ def list_unit_files(connection: Connection, dataset: str, locations: Collection[
 
 
 def list_referenced_files(connection: Connection) -> list[tuple[str, int, str | None, bool]]:
-    """List (location, bytes, SHA-256, whether it has live rows) for cold units, compacted files and lake trash."""
+    """List every Parquet file that Tiering refers to: current files, compacted files and old files kept for undo.
+
+    Each entry holds the location, the size in bytes, the SHA-256, and whether the file contains current rows.
+    """
     return fetch(connection, _REFERENCED_FILES)

@@ -1,7 +1,7 @@
-"""Store high-water marks in the ledger, with the stores' confirmations and any divergences.
+"""Store high-water marks, the counters with which Tiering notices that a database or bucket was restored.
 
-A mark is a counter that is written to every store, so that Tiering can notice a restore. A divergence is a disagreement
-between the stores' marks.
+Each mark is written to every database and bucket. This module records the marks, which systems have received them, and
+any disagreement between the systems' marks (a divergence).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _LAST_IDS_AND_ROW_COUNTS = f"""
 
 
 def _fetch_rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
-    """Run a query on the ledger. Return no rows if the ledger is not installed or predates high-water marks."""
+    """Run a query on the metadata database, and return no rows if the tables that it reads do not exist yet."""
     with ledger.transaction("read", "the ledger's high-water marks") as connection:
         try:
             with map_errors("read", "the ledger's high-water marks"):
@@ -53,26 +53,35 @@ def _fetch_rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple
 
 
 def read_state(ledger: Postgres) -> MarkState:
-    """Read the last reconciliation's mark, each store's confirmed mark and the divergences, in one snapshot."""
+    """Read the state of the counters that detect restores (high-water marks), in one snapshot.
+
+    The state consists of the counter at the last reconciliation, the counter that each database and bucket has
+    confirmed, and the recorded disagreements.
+    """
     rows = _fetch_rows(ledger, STATE_QUERY)
     return MarkState.from_json(rows[0][0]) if rows else MarkState()
 
 
 def is_ledger_unused(ledger: Postgres) -> bool:
-    """Return whether the ledger has never recorded a dataset, a move or a mark."""
+    """Return whether Tiering's metadata tables have never recorded a dataset, a move or a high-water mark."""
     statement = """SELECT FROM tiering.dataset_definition UNION ALL SELECT FROM tiering.lake_column
                    UNION ALL SELECT FROM tiering.move UNION ALL SELECT FROM tiering.mark LIMIT 1"""
     return not _fetch_rows(ledger, statement)
 
 
 def read_newest_mark_time(ledger: Postgres) -> datetime | None:
-    """Return when the ledger made its newest mark."""
+    """Return when the newest high-water mark (a counter for detecting restores) was created, or None if there is
+    none.
+    """
     rows = _fetch_rows(ledger, "SELECT made_at FROM tiering.mark ORDER BY number DESC LIMIT 1")
     return rows[0][0] if rows else None
 
 
 def known_tokens(ledger: Postgres, marks: Collection[Mark]) -> set[str]:
-    """Return the tokens that the ledger has recorded under the numbers of these marks."""
+    """Return the tokens that the metadata database has on record for the numbers of these high-water marks.
+
+    A high-water mark is a counter for detecting restores, paired with a token that identifies it.
+    """
     statement = "SELECT token FROM tiering.mark WHERE number = ANY(%s)"
     if not marks:
         return set()
@@ -81,12 +90,14 @@ def known_tokens(ledger: Postgres, marks: Collection[Mark]) -> set[str]:
 
 
 def read_horizons(ledger: Postgres, datasets: Iterable[str]) -> Horizons:
-    """Return each dataset's horizon, which is the end time of its newest moved unit in the ledger."""
+    """Return the time up to which each dataset's rows have been moved, which is the end of its newest moved time
+    range.
+    """
     return dict(_fetch_rows(ledger, _HORIZONS, list(datasets)))
 
 
 def lake_location(ledger: Postgres) -> str:
-    """Return the location of any lake object that the ledger refers to, or an empty string."""
+    """Return the S3 location of an arbitrary Parquet file that Tiering has recorded, or "" if there is none."""
     statement = """SELECT location FROM tiering.trash WHERE store = 'lake' AND reclaimed_at IS NULL
                    UNION ALL SELECT location FROM tiering.unit WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1"""
     rows = _fetch_rows(ledger, statement)
@@ -94,17 +105,17 @@ def lake_location(ledger: Postgres) -> str:
 
 
 def chain_links(ledger: Postgres, positions: Iterable[int]) -> dict[int, tuple[str, datetime | None]]:
-    """Return the hash and the time of those links of the audit chain that exist."""
+    """Return the hash and the time of the audit trail's entries at the given positions, omitting missing entries."""
     statement = """SELECT position, encode(hash, 'hex'), at FROM tiering.audit_chain
                    LEFT JOIN tiering.audit USING (audit_id) WHERE position = ANY(%s)"""
     return {position: (digest, at) for position, digest, at in _fetch_rows(ledger, statement, list(positions))}
 
 
 def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
-    """Commit a new high-water mark to the ledger, and return the mark.
+    """Create and commit the next high-water mark, which is a counter that lets Tiering notice a later restore.
 
-    The datasets' horizons and the last used ids are read after the mark's number is allocated, so they cover all
-    earlier marks.
+    The mark also notes how far each dataset has been moved, and the last IDs in use. These are read after the mark's
+    number is allocated, so they cover all earlier marks.
     """
     with ledger.transaction("add", "a high-water mark") as connection:
         number = fetch_value(connection, "INSERT INTO tiering.mark (token) VALUES (%s) RETURNING number", (token,))
@@ -114,7 +125,10 @@ def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
 
 
 def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> None:
-    """Record that stores have received a mark. The rows are locked in name order, which rules out deadlocks."""
+    """Record that these databases and buckets have received the high-water mark (restore counter) with this number.
+
+    The rows are locked in name order, which prevents deadlocks.
+    """
     # Concurrent runs may confirm their marks out of order, so the number is only ever raised.
     execute(
         connection,
@@ -125,10 +139,11 @@ def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> 
 
 
 def record_divergences(ledger: Postgres, divergences: Iterable[Divergence], settled: int) -> None:
-    """Record divergences between the stores, which remain in effect until the next reconciliation.
+    """Record that databases or buckets disagree after a restore or failover. The records last until `tiering
+    reconcile`.
 
-    `settled` is the mark number of the last reconciliation that the caller saw. The records are ignored if another
-    reconciliation has ended since.
+    `settled` is the high-water mark of the last reconciliation that the caller saw. The records are ignored if another
+    reconciliation has finished since.
     """
     with ledger.transaction("record", "a divergence") as connection:
         for divergence in divergences:
@@ -142,12 +157,15 @@ def record_divergences(ledger: Postgres, divergences: Iterable[Divergence], sett
 
 
 def mark_settled(connection: Connection, number: int) -> None:
-    """Flag a mark as the end of a reconciliation, which ends all recorded divergences."""
+    """Record that a reconciliation finished at this high-water mark, which clears all recorded signs of a restore."""
     execute(connection, "UPDATE tiering.mark SET is_settlement = true WHERE number = %s", (number,))
 
 
 def skip_numbers(ledger: Postgres, number: int, ids: Mapping[str, int]) -> None:
-    """Advance the ledger's sequences past a mark number and past the given ids. No sequence is ever lowered."""
+    """Advance the sequences of Tiering's metadata tables so that numbers that were already used are not issued again.
+
+    `number` is the last high-water mark, and `ids` maps table names to their last ID. No sequence is ever lowered.
+    """
     raise_to = """SELECT setval(sequence, last) FROM ({}) AS wanted (sequence, last)
                   WHERE last > coalesce(pg_sequence_last_value(sequence), 0)"""
     with ledger.transaction("skip", "used ids") as connection:

@@ -17,7 +17,7 @@ from tiering.model import State, StorageClass, Tier, TimeFormat
 from tiering.model.partition_definition import PartitionDefinition
 
 FingerprintJson = dict[str, Any]
-"""A fingerprint as `fingerprint_to_json` writes it. Most readers of a move do not need it parsed."""
+"""A row count and per-column checksums (a fingerprint), as unparsed JSON. Most readers do not need it parsed."""
 
 _KEYS = {
     "is_checked": "checked",
@@ -50,7 +50,7 @@ _KEYS = {
 
 
 class SupersededCopy(BaseModel):
-    """The copy of a unit that a move replaced. An undo restores the unit's record from this."""
+    """Describes the copy of a time range's rows that a move replaced, so that an undo can restore its record."""
 
     model_config = ConfigDict(frozen=True, populate_by_name=True, defer_build=True)
 
@@ -61,7 +61,9 @@ class SupersededCopy(BaseModel):
 
 
 class DetailsRecord(BaseModel):
-    """The base class of the records that read and write some keys of a move's JSON object."""
+    """The base class for typed views of a move's `details` JSON object. Each subclass reads and writes some of the
+    keys.
+    """
 
     model_config = ConfigDict(
         frozen=True, populate_by_name=True, alias_generator=lambda name: _KEYS.get(name, name), defer_build=True
@@ -82,7 +84,9 @@ class DetailsRecord(BaseModel):
 
 
 class MoveDetails(DetailsRecord):
-    """The facts that any kind of move can save. The keys of the other records are kept, unparsed, in `model_extra`."""
+    """The progress details that are common to all kinds of moves. Other JSON keys are kept unparsed in
+    `model_extra`.
+    """
 
     model_config = ConfigDict(extra="allow")
 
@@ -97,7 +101,9 @@ class MoveDetails(DetailsRecord):
     is_unequal: bool = False
     """Whether the move was stopped (quarantined) because the new copy differs from its source."""
     superseded: SupersededCopy | None = None
-    """The copy of the rows that this move replaced. Set by merges, expiries, untiers and corrections."""
+    """The copy of the rows that this move replaced. It is set by a merge, expiry, untier, delete, update or
+    conversion.
+    """
     undone_generation: int = 0
     """The version number that the time range received when this move was undone or cancelled. Otherwise 0."""
     reserved_bytes: int = 0
@@ -139,7 +145,7 @@ class MergeDetails(DetailsRecord):
     kept_fingerprint: FingerprintJson | None = None
     """The checksum of the previously moved rows in the new Parquet file. It is cleared once the file is verified."""
     written_columns: tuple[str, ...] = ()
-    """The columns to which `kept_fingerprint` applies."""
+    """The columns that the checksum of the previously moved rows (`kept_fingerprint`) covers."""
     late_table: Annotated[str, BeforeValidator(lambda stored: "" if stored is True else stored)] = ""
     """The table in the warm database that contains the newly written rows.
 
@@ -155,7 +161,9 @@ class CompressionDetails(DetailsRecord):
     compressed_fingerprint: FingerprintJson | None = None
     """The checksum of the rows before their compression."""
     segments_stamp: str = ""
-    """Identifies the state of the compressed table in which it was found to have `compressed_fingerprint`."""
+    """Identifies the state of the compressed table when its checksum was verified, so that later changes are
+    noticed.
+    """
 
 
 class ChunkExportDetails(DetailsRecord):
@@ -211,7 +219,7 @@ class CorrectionDetails(DetailsRecord):
     """Describes what `tiering delete`, `update` or `convert` did to one time range."""
 
     number: int = 0
-    """The number of the command's run, which is the same for all time ranges that the run changed."""
+    """The number of this delete, update or conversion. All time ranges that one command changed share the number."""
     selected_count: int = 0
     """The number of selected rows. A conversion changes all rows, and is recognized by not storing this key."""
     tier: Tier = Tier.HOT
@@ -246,4 +254,6 @@ class UntierDetails(DetailsRecord):
     """What `tiering untier` saves after it has moved a time range back to the hot database."""
 
     mark_number: int = 0
-    """The counter that was then written to the hot database. A lower counter there reveals a later restore."""
+    """The counter that was written to the hot database after the rows returned. A lower value there reveals a
+    restore.
+    """

@@ -1,4 +1,7 @@
-"""Named texts that all processes share: `tiering.note`. Functions join the caller's transaction."""
+"""Store named text values in the table `tiering.note`, where all processes can read them.
+
+The functions run in the caller's transaction.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,13 @@ _SAVE = "INSERT INTO tiering.note VALUES (%s, %s) ON CONFLICT (name) DO UPDATE S
 
 
 def read_note(connection: Connection, name: str) -> str:
-    """Return a note, or an empty string."""
+    """Return the text stored under `name` in the table `tiering.note`, or an empty string if there is none."""
     if not fetch_value(connection, "SELECT to_regclass('tiering.note')"):
         return ""
     return str(fetch_value(connection, "SELECT content FROM tiering.note WHERE name = %s", (name,)) or "")
 
 
 def put_note(connection: Connection, name: str, content: str) -> None:
-    """Create or replace a note."""
+    """Store a text under `name` in the table `tiering.note`, replacing any previous text."""
     execute(connection, _CREATE)
     execute(connection, _SAVE, (name, content))

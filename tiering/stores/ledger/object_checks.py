@@ -1,4 +1,4 @@
-"""List the lake files that contain current rows, and store the result of each file's last integrity check.
+"""List the Parquet files on S3 that contain current rows, and store the result of each file's last integrity check.
 
 Functions join the caller's transaction.
 """
@@ -23,12 +23,13 @@ _LIVE_OBJECTS = f"""(SELECT dataset, begin_at, end_at, generation, location, siz
 
 @dataclass(frozen=True, slots=True)
 class LiveObject:
-    """The object of a cold unit, or a compacted file, as the ledger expects it.
+    """A Parquet file on S3 that contains current rows, with the size and hash that Tiering expects it to have.
 
     Attributes:
-        unit: None for a compacted file.
-        recorded_at: a time since which the ledger has named it; None if unknown.
-        problem: the code of its last check's finding; empty if it was intact or has not been checked.
+        unit: The time range that the file contains. None for a compacted file, which combines several time ranges.
+        recorded_at: A time since which the file has been on record, or None if unknown.
+        problem: The code of the problem that the last check found. Empty if the file was intact or has not been
+            checked.
     """
 
     dataset: str
@@ -41,7 +42,7 @@ class LiveObject:
 
     @classmethod
     def of_unit(cls, record: UnitRecord) -> LiveObject:
-        """Describe a cold unit's object."""
+        """Create a `LiveObject` from the record of a time range that is stored in a Parquet file."""
         unit = record.unit
         return cls(unit.dataset, unit, record.location, record.size_bytes, record.sha256, record.changed_at)
 
@@ -52,9 +53,9 @@ class LiveObject:
 
 
 def list_live_objects(connection: Connection, dataset: str | None = None) -> list[LiveObject]:
-    """List the lake files in use by one dataset or by all datasets, least recently verified first.
+    """List the Parquet files in use by one dataset or by all datasets, least recently verified first.
 
-    A unit's file counts as verified when it was written, because a move verifies its output.
+    A file that a move wrote counts as verified at that time, because every move verifies its output.
     """
     rows = fetch(
         connection,
@@ -73,9 +74,9 @@ def list_live_objects(connection: Connection, dataset: str | None = None) -> lis
 
 
 def list_damaged(connection: Connection) -> dict[str, str]:
-    """Return location → dataset for the live objects whose last check found a problem.
+    """Map the location of each current Parquet file that failed its last integrity check to the file's dataset.
 
-    The result is empty for a ledger that has not been migrated, and for a reader's role that lacks the privilege.
+    The result is empty if the table of checks does not exist yet, or if the role may not read it.
     """
     if not _can_read_checks(connection):
         return {}
@@ -86,7 +87,7 @@ def list_damaged(connection: Connection) -> dict[str, str]:
 
 
 def list_repaired(connection: Connection, within: timedelta) -> dict[str, str]:
-    """Like `list_damaged`, for the objects that were repaired recently, by the server's clock."""
+    """Map the location of each current Parquet file that was repaired within the given time to the file's dataset."""
     if not _can_read_checks(connection):
         return {}
     statement = f"""SELECT location, dataset FROM tiering.object_check JOIN {_LIVE_OBJECTS} USING (location)
@@ -99,13 +100,13 @@ def _can_read_checks(connection: Connection) -> bool:
 
 
 def put_repair(connection: Connection, location: str) -> None:
-    """Record that an object has just been written again from an intact copy."""
+    """Record that a damaged file on S3 has just been rewritten from an intact copy."""
     put_check(connection, location, "")
     execute(connection, "UPDATE tiering.object_check SET repaired_at = checked_at WHERE location = %s", (location,))
 
 
 def put_check(connection: Connection, location: str, problem: str) -> None:
-    """Record that an object has just been checked. `problem` is empty if it is intact."""
+    """Record the result of a file's integrity check. `problem` is empty if the file is intact."""
     execute(
         connection,
         """INSERT INTO tiering.object_check (location, problem) VALUES (%s, %s)
@@ -115,14 +116,14 @@ def put_check(connection: Connection, location: str, problem: str) -> None:
 
 
 def prune_checks(connection: Connection) -> None:
-    """Forget the checks of objects that are no longer live."""
+    """Delete the results of integrity checks for files that no longer contain current rows."""
     statement = f"""DELETE FROM tiering.object_check AS checked
                     WHERE NOT EXISTS (SELECT FROM {_LIVE_OBJECTS} WHERE live.location = checked.location)"""
     execute(connection, statement)
 
 
 def is_live_object(connection: Connection, location: str) -> bool:
-    """Return whether a cold unit or a compacted file has this location."""
+    """Return whether the Parquet file at this location is recorded as containing current rows."""
     return bool(
         fetch_value(connection, f"SELECT EXISTS (SELECT FROM {_LIVE_OBJECTS} WHERE location = %s)", (location,))
     )

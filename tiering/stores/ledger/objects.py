@@ -1,6 +1,6 @@
-"""The ledger's records of individual objects (tiering.object): creation time, storage class and restore state.
+"""Record the creation time, storage class and archive restore state of S3 objects, in the table `tiering.object`.
 
-Does not query the object store. Functions join the caller's transaction.
+This module does not contact S3. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -30,14 +30,18 @@ _LOCATIONS = (
 
 @dataclass(frozen=True, slots=True)
 class ObjectRecord:
-    """One row of tiering.object.
+    """What Tiering has recorded about one S3 object, in the table `tiering.object`.
 
     Attributes:
-        begin: the start of the object's unit.
-        etag: from the most recent HEAD request.
-        created_at: the basis of the object's age; changing the storage class resets the store's own timestamp.
-        storage_class: as the store reports it.
-        restore_state, asked_at, ready_at, until: its restore; `ready_at` is an estimate while REQUESTED.
+        begin: The start of the time range that the object belongs to.
+        etag: The ETag from the most recent HEAD request.
+        created_at: The time from which the object's age is counted. S3's own timestamp is reset by a change of storage
+            class.
+        storage_class: The storage class as S3 reports it.
+        restore_state: The progress of restoring the object from archive storage.
+        asked_at: When the restore was requested.
+        ready_at: When the restored object became readable. This is an estimate while the state is REQUESTED.
+        until: When the restored copy expires.
     """
 
     bucket: str
@@ -55,7 +59,7 @@ class ObjectRecord:
 
     @property
     def location(self) -> str:
-        """`s3://bucket/key`."""
+        """The object's URL, in the form `s3://bucket/key`."""
         return f"s3://{self.bucket}/{self.key}"
 
 
@@ -69,7 +73,7 @@ def list_objects(
     state: RestoreState | None = None,
     limit: int | None = None,
 ) -> list[ObjectRecord]:
-    """List the rows that match all the given filters, ordered by bucket and key."""
+    """List the recorded S3 objects that match all the given filters, ordered by bucket and key."""
     rows = fetch(
         connection,
         f"""SELECT {_COLUMNS} FROM tiering.object
@@ -112,7 +116,7 @@ def record_restore_state(
     ready_at: datetime | None = None,
     until: datetime | None = None,
 ) -> bool:
-    """Record an object's restore state; return False if another run has already recorded the same state.
+    """Record the progress of restoring an S3 object from archive storage. Return False if it was already recorded.
 
     The result lets exactly one of several concurrent polls report that the object is ready.
     """
@@ -134,7 +138,7 @@ def forget_objects(connection: Connection, bucket: str, keys: Iterable[str]) -> 
 
 
 def relocate_lake(connection: Connection, old: str, new: str) -> None:
-    """Rewrite every location of a lake object from one bucket to another."""
+    """Replace the bucket `old` with the bucket `new` in every recorded location of a Parquet file."""
     names = {"old": f"://{old}/lake/", "new": f"://{new}/lake/", "old_bucket": old, "new_bucket": new}
     statement = sql.SQL("UPDATE {0} SET {1} = replace({1}, %(old)s, %(new)s) WHERE strpos({1}, %(old)s) > 0")
     for table, column in _LOCATIONS:

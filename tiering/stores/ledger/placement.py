@@ -1,8 +1,8 @@
 """Store pins, which are decisions to move data earlier or later than the policy says.
 
-The ledger has one row for each combination of a dataset or unit with a transition, so at most two per unit. Rows are
-updated in place. Expired rows are kept, because residency is counted from them. `lifecycle/plan/placement.py` makes the
-decisions.
+The table `tiering.pin` has one row per kind of move for each dataset or time range, so at most two rows per time range.
+Rows are updated in place. Expired pins are kept, because the time that data has stayed in its tier is counted from
+them. `lifecycle/plan/placement.py` makes the decisions.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 
 def list_pins(database: Postgres, dataset: str | None = None) -> list[Pin]:
-    """List the pins of a dataset (None: all datasets), including expired ones."""
+    """List the decisions to move data earlier or later than the policy says (pins), including expired ones.
+
+    If `dataset` is None, all datasets are included.
+    """
     with database.transaction("list pins of", dataset or "all datasets", read_only=True) as connection:
         rows = fetch(
             connection,
@@ -34,9 +37,10 @@ def list_pins(database: Postgres, dataset: str | None = None) -> list[Pin]:
 
 
 def put_pin(connection: Connection, pin: Pin, expected: Pin | None) -> bool:
-    """Record a pin in the caller's transaction if the stored one is still `expected`; return whether it was.
+    """Store a decision to move data earlier or later (a pin), and return whether it was stored.
 
-    Without the comparison, two concurrent placement runs could each start a residency and change the shift twice.
+    It is only stored if the current pin still equals `expected`. Otherwise, two concurrent runs could both change the
+    timing of the same move.
     """
     key = (pin.dataset, pin.begin, pin.symbol, pin.transition)
     values = (pin.shift_seconds, json.dumps([asdict(term) for term in pin.terms]), pin.decided_at, pin.until, *key)

@@ -1,7 +1,8 @@
-"""Record and lock read copies, which are temporary warm copies of cold units, in `tiering.rehydrated`.
+"""Record and lock read copies, which are temporary copies of cold data in the warm tier, in `tiering.rehydrated`.
 
-A read copy is never authoritative. The ledger still lists the unit as cold, and any change to the unit drops its copy
-in the same transaction. `maintenance/rehydrate.py` creates the copies. Functions join the caller's transaction.
+A read copy is never authoritative. Its time range is still recorded as cold, and any change to the time range drops the
+copy in the same transaction. `maintenance/rehydrate.py` creates the copies. The functions run in the caller's
+transaction.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from tiering.stores.postgres.connection import (
 
 @dataclass(frozen=True, slots=True)
 class CopyRecord:
-    """One row of tiering.rehydrated."""
+    """A temporary copy of one cold time range in the warm tier, as recorded in `tiering.rehydrated`."""
 
     unit: Unit
     location: str
@@ -36,12 +37,12 @@ class CopyRecord:
 
     @property
     def as_warm(self) -> UnitRecord:
-        """The copy described as a warm unit, for readers."""
+        """This temporary copy as a record of a warm time range, so that queries can read it like any warm data."""
         return UnitRecord(self.unit, Tier.WARM, self.location, False, self.row_count, self.size_bytes)
 
 
 def list_copies(connection: Connection, dataset: str, begin: datetime | None = None) -> list[CopyRecord]:
-    """List a dataset's read copies, or that of the unit that starts at `begin`."""
+    """List the temporary warm copies of a dataset's cold data. With `begin`, list only the copy of that time range."""
     rows = fetch(
         connection,
         """SELECT begin_at, end_at, generation, location, row_count, size_bytes, made_at, until_at
@@ -53,24 +54,27 @@ def list_copies(connection: Connection, dataset: str, begin: datetime | None = N
 
 
 def lock_copy(connection: Connection, dataset: str, begin: datetime) -> None:
-    """Prevent others from creating or dropping this unit's copy until the transaction ends."""
+    """Prevent others from creating or dropping the temporary warm copy of one time range until the transaction ends."""
     take_advisory_lock(connection, Lock.READ_COPY.format(dataset, begin.isoformat()))
 
 
 def lock_copies(connection: Connection, dataset: str, *, shared: bool) -> None:
-    """Lock all read copies of a dataset: shared while creating one, exclusive while searching for leftovers."""
+    """Lock a dataset's temporary warm copies of cold data until the transaction ends.
+
+    Take the lock shared to create a copy, and exclusively to search for leftover copies.
+    """
     take_advisory_lock(connection, Lock.READ_COPIES.format(dataset), shared=shared)
 
 
 def pop_copy_record(connection: Connection, dataset: str, begin: datetime) -> list[CopyRecord]:
-    """Delete and return the record of a unit's copy. The caller drops the copy itself."""
+    """Delete and return the record of a time range's temporary warm copy. The caller must drop the data itself."""
     copies = list_copies(connection, dataset, begin)
     execute(connection, "DELETE FROM tiering.rehydrated WHERE dataset = %s AND begin_at = %s", (dataset, begin))
     return copies
 
 
 def put_copy(connection: Connection, copy: CopyRecord) -> None:
-    """Record a copy."""
+    """Record a temporary warm copy of a cold time range in `tiering.rehydrated`."""
     execute(
         connection,
         """INSERT INTO tiering.rehydrated (dataset, begin_at, end_at, generation, location, row_count, size_bytes,
@@ -80,7 +84,10 @@ def put_copy(connection: Connection, copy: CopyRecord) -> None:
 
 
 def extend_copy(connection: Connection, unit: Unit, until: datetime) -> datetime | None:
-    """Keep this generation's copy at least until the given time; return its expiry, or None if there is no copy."""
+    """Keep the temporary warm copy of a cold time range at least until `until`, and return its new expiry time.
+
+    Return None if this version of the time range has no such copy.
+    """
     rows = fetch(
         connection,
         """UPDATE tiering.rehydrated SET until_at = greatest(until_at, %s)
@@ -91,9 +98,9 @@ def extend_copy(connection: Connection, unit: Unit, until: datetime) -> datetime
 
 
 def require_unit_unchanged(connection: Connection, record: UnitRecord) -> None:
-    """Raise CommitConflict if the unit has changed, or another run has created its copy meanwhile.
+    """Raise CommitConflict if a cold time range has changed, or another run has made a temporary warm copy of it.
 
-    The caller holds the copy's lock, which a move that changes the unit also takes first.
+    The caller must hold the lock from `lock_copy`. A move that changes the time range takes the same lock first.
     """
     unit = record.unit
     is_made = any(copy.unit == unit for copy in list_copies(connection, unit.dataset, unit.begin))
@@ -107,12 +114,12 @@ def require_unit_unchanged(connection: Connection, record: UnitRecord) -> None:
 
 
 def read_copy_expiries(connection: Connection, dataset: str) -> dict[datetime, datetime]:
-    """Return unit start → expiry of its read copy in the warm tier."""
+    """Return when each temporary warm copy of a dataset's cold data expires, keyed by the start of its time range."""
     return dict(fetch(connection, "SELECT begin_at, until_at FROM tiering.rehydrated WHERE dataset = %s", (dataset,)))
 
 
 def recount_rehydrated(connection: Connection, location: str, removed_count: int) -> None:
-    """Subtract the deleted rows from a rehydrated copy's count, if the table is such a copy."""
+    """Subtract deleted rows from the recorded row count of a temporary warm copy. Other tables are ignored."""
     execute(
         connection,
         "UPDATE tiering.rehydrated SET row_count = greatest(row_count - %s, 0) WHERE location = %s",

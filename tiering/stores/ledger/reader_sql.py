@@ -1,6 +1,6 @@
-"""SQL on the ledger for readers that run it themselves: the client, through asyncpg, and the `live` views.
+"""SQL on Tiering's metadata tables for code that runs it directly: the asyncpg-based client and the `live` views.
 
-`$1` is a parameter. In a fragment, the caller replaces each `{}` with a parameter or a quoted literal.
+`$1`, `$2` and so on are query parameters. The caller replaces each `{}` with a parameter or a quoted literal.
 """
 
 from __future__ import annotations
@@ -9,38 +9,44 @@ from tiering.model.trash_name import GIVE_BACK
 from tiering.stores.ledger.marks import STATE_QUERY
 
 GIVEN_BACK = f"EXISTS (SELECT FROM tiering.audit WHERE audit_id > {{}} AND action = '{GIVE_BACK}' AND dataset = {{}})"
-"""Whether an undo has returned rows to the hot tier since an audit position. A reader may have missed them."""
+"""An SQL condition that is true if an undo has returned rows to the hot tier since a given audit record.
+
+A query that was running at that time may have missed those rows.
+"""
 
 STORED_UNITS = """SELECT dataset, begin_at, end_at, tier, generation, storage_class FROM tiering.unit
                   WHERE tier <> 'expired' ORDER BY dataset, begin_at"""
-"""The warm and cold units of all datasets."""
+"""The query that lists the warm and cold time ranges of all datasets."""
 
 UNITS_OF_RANGE = f"""SELECT {GIVEN_BACK.format("$4", "$1")}, ARRAY(
                          SELECT ROW(begin_at, end_at, tier::text, generation) FROM tiering.unit
                          WHERE dataset = $1 AND tier <> 'expired' AND begin_at < $3 AND end_at > $2
                          ORDER BY begin_at)"""
-"""For dataset $1: `GIVEN_BACK` since position $4, and the warm and cold units that overlap [$2, $3)."""
+"""The query for the warm and cold time ranges of dataset $1 that overlap [$2, $3).
+
+It also returns whether an undo has moved rows back to the hot tier since the audit record $4.
+"""
 
 HAS_UNIT = """EXISTS (SELECT FROM tiering.unit WHERE dataset = {dataset}
                       AND tier <> 'expired' AND begin_at < $2 AND end_at > $1 AND ({condition}))"""
-"""Whether a warm or cold unit overlaps [$1, $2) and meets a condition."""
+"""An SQL condition that is true if a warm or cold time range overlaps [$1, $2) and meets `{condition}`."""
 
 UNIT_AGGREGATE = "(SELECT {} FROM tiering.unit WHERE dataset = {})"
-"""An aggregate over the units of a dataset."""
+"""A template for a subquery that computes an aggregate over a dataset's moved time ranges."""
 
 COLD_UNIT_BOUNDS = """SELECT begin_at AS begins, end_at AS ends FROM tiering.unit
            WHERE dataset = {} AND tier = 'cold' ORDER BY begin_at"""
-"""The cold units of a dataset, oldest first. DESC and LIMIT may be appended."""
+"""The query for the start and end of a dataset's cold time ranges, oldest first. DESC and LIMIT may be appended."""
 
 CONFLICT_COUNT = "SELECT conflict_count FROM tiering.conflict_check WHERE dataset = $1"
-"""How many conflicts the last check of a collection found."""
+"""The query for how many new documents conflicted with their moved versions at a collection's last check."""
 
 MARK_STATE = f"SELECT ({STATE_QUERY})::text, ARRAY(SELECT token FROM tiering.mark WHERE number = ANY($1::bigint[]))"
-"""The `MarkState` as JSON, and the tokens of the marks with the numbers $1."""
+"""The query for the state of the counters that detect restores (`MarkState`), and the tokens of the counters in $1."""
 
 _ERASURE_AGE = "extract(epoch FROM now() - coalesce(closed_at, opened_at))::float8"
 RECENT_ERASURES = f"SELECT {_ERASURE_AGE}, salt, subject_hash FROM tiering.erasure WHERE {_ERASURE_AGE} <= $1"
-"""The erasures of the last $1 seconds, each with its age."""
+"""The query for the erasures of personal data in the last $1 seconds, each with its age."""
 
 RECENT_REMOVALS = """
     SELECT age, m.begin_at, m.end_at, coalesce((
@@ -48,4 +54,7 @@ RECENT_REMOVALS = """
         WHERE t.move_id = m.move_id AND reclaimed_at IS NULL AND m.transition = 'delete'), '')
     FROM tiering.move m, LATERAL (SELECT extract(epoch FROM now() - m.changed_at)::float8) a (age)
     WHERE m.dataset = $2 AND transition IN ('hot-to-warm', 'merge', 'delete') AND state <> 'PLANNED' AND age <= $1"""
-"""The moves and deletes of dataset $2 in the last $1 seconds, each with its age and a delete's trash table."""
+"""The query for the moves and deletes of dataset $2 in the last $1 seconds.
+
+Each row has the age, the time range and, for a delete, the table that keeps the deleted rows for undo.
+"""

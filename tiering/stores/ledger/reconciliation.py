@@ -1,4 +1,4 @@
-"""Queries on the ledger's history that reconciliation uses after a restore or a failover.
+"""Queries on the history of moves, which `tiering reconcile` uses after a restore or a failover.
 
 Functions join the caller's transaction.
 """
@@ -19,14 +19,17 @@ _OPEN = [str(state) for state in OPEN_STATES]
 
 
 def committed_targets(connection: Connection, dataset: str) -> dict[int, str]:
-    """Return, by move id, the lake object that each finished move has published."""
+    """Return the location of the S3 file that each finished move of a dataset wrote, by move ID."""
     statement = """SELECT move_id, target FROM tiering.move
                    WHERE dataset = %s AND state <> ALL(%s) AND target ~ %s"""
     return dict(fetch(connection, statement, (dataset, _OPEN, URL_SCHEME_PATTERN)))
 
 
 def ever_trashed(connection: Connection, dataset: str) -> dict[tuple[str, str], bool]:
-    """Return every (store, location) that was ever superseded, and whether it has been destroyed."""
+    """Return every old copy that a dataset's moves have replaced, and whether the copy has been deleted.
+
+    The result is keyed by (storage system, location).
+    """
     statement = "SELECT store, location, reclaimed_at IS NOT NULL FROM tiering.trash WHERE dataset = %s"
     return {
         (store, location): is_reclaimed for store, location, is_reclaimed in fetch(connection, statement, (dataset,))
@@ -34,20 +37,20 @@ def ever_trashed(connection: Connection, dataset: str) -> dict[tuple[str, str], 
 
 
 def erased_objects(connection: Connection, dataset: str) -> set[str]:
-    """Return the lake objects that an erasure has replaced."""
+    """Return the locations of the Parquet files that were replaced in order to erase a person's data."""
     statement = "SELECT place FROM tiering.erasure_place WHERE dataset = %s AND store = 'lake'"
     return {place for (place,) in fetch(connection, statement, (dataset,))}
 
 
 def first_sources(connection: Connection, dataset: str) -> set[str]:
-    """Return the trash locations of the hot-to-warm moves."""
+    """Return the locations of the old copies that a dataset's moves from the hot to the warm tier left behind."""
     statement = """SELECT location FROM tiering.trash t JOIN tiering.move USING (move_id)
                    WHERE t.dataset = %s AND transition = %s"""
     return {location for (location,) in fetch(connection, statement, (dataset, Transition.HOT_TO_WARM))}
 
 
 def undone_sources(connection: Connection, dataset: str) -> set[str]:
-    """Return the locations of trashed copies whose rows an undo has put back into the hot tier.
+    """Return the locations of the old copies whose rows an undo has put back into the hot tier.
 
     A location is omitted if a later move has taken the rows again.
     """
@@ -67,7 +70,7 @@ def undone_sources(connection: Connection, dataset: str) -> set[str]:
 
 
 def read_install_time(connection: Connection) -> datetime | None:
-    """Return the time of the ledger's first audit row."""
+    """Return when Tiering was installed, judging by the first record in the audit trail."""
     first: datetime | None = fetch_value(connection, "SELECT at FROM tiering.audit ORDER BY audit_id LIMIT 1")
     return first
 
@@ -81,7 +84,7 @@ def unreported_audit_rows(connection: Connection, dataset: str, action: str) -> 
 
 
 def lake_buckets(connection: Connection) -> set[str]:
-    """Return the buckets, with their prefixes, in which the ledger expects lake objects."""
+    """Return the S3 buckets, with their key prefixes, that contain the recorded Parquet files."""
     statement = """SELECT DISTINCT substring(location FROM '://(.+)/lake/[^/]+/(?:year=|joined/[^/]+$)') FROM
                      (SELECT location FROM tiering.unit UNION ALL SELECT location FROM tiering.trash) AS known
                    WHERE location LIKE '%://%/lake/%.parquet'"""

@@ -1,4 +1,7 @@
-"""The ledger's rows as values: moves, units, trash and holds. tiering/sql/ledger.sql documents the columns."""
+"""Python classes for the rows of Tiering's metadata tables: moves, moved time ranges and old copies kept for undo.
+
+`tiering/sql/ledger.sql` documents the columns.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ OPEN_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.
 STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMITTED, State.RECLAIMED)
 
 UNUSUAL_KEEP = timedelta(weeks=2)
-"""How long to keep trash that an operator should review first, such as the rows of an unusual expiry."""
+"""How long to keep removed rows that an operator should review, such as those of an unusually large expiry."""
 
 
 class Remedy(Enum):
-    """A command that fixes one cause of quarantine, and releases the moves that were quarantined for that cause."""
+    """A command that fixes one reason why moves were blocked (quarantined), and lets those moves continue."""
 
     CONVERT = "tiering convert"
     RESOLVE_CONFLICTS = CONFLICTS_COMMAND
@@ -100,7 +103,9 @@ class MoveRecord:
 
     @property
     def kind(self) -> MoveKind:
-        """What the move does. A move that skips the warm tier counts as HOT_TO_WARM until it has recorded its file."""
+        """What the move does. A move from the hot tier directly to S3 is HOT_TO_WARM until its file has been
+        recorded.
+        """
         if self.transition is Transition.HOT_TO_WARM and is_object_url(self.target):
             return MoveKind.HOT_TO_COLD
         if self.is_correction and self.update.updated_field_ids:
@@ -116,14 +121,14 @@ class MoveRecord:
 
     @property
     def final_transition(self) -> Transition:
-        """The transition under which the move is reported and undone. Every move to S3 counts as warm-to-cold."""
+        """The type of move under which this move is reported and undone. Every move to S3 counts as warm-to-cold."""
         return Transition.WARM_TO_COLD if self.kind is MoveKind.HOT_TO_COLD else self.transition
 
     def awaits(self, remedy: Remedy) -> bool:
-        """Return whether this move's quarantine message mentions the `remedy` command.
+        """Return whether this move is blocked by a problem that the `remedy` command fixes.
 
-        The ledger stores only the message, so this is a text match. A false match is harmless, because a released move
-        repeats the failed step.
+        Only the problem's message is stored, so this checks whether the message mentions the command. A false match is
+        harmless, because the move repeats the failed step when it continues.
         """
         return remedy.value in self.problem
 
@@ -133,7 +138,9 @@ class MoveRecord:
 
 
 class MoveUpdate(TypedDict, total=False):
-    """What a step may change in its move, besides the state. `details` are merged into the stored ones."""
+    """The fields of a move's record that a step may update, besides the state. `details` is merged into the stored
+    JSON.
+    """
 
     source: str
     target: str
@@ -147,7 +154,9 @@ class MoveUpdate(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class UnitRecord:
-    """One row of tiering.unit: the authoritative copy of a unit that has left the hot tier."""
+    """Says where the rows of one time range (a unit) are stored after leaving the hot tier. One row of
+    `tiering.unit`.
+    """
 
     unit: Unit
     tier: Tier
@@ -163,11 +172,11 @@ class UnitRecord:
 
 @dataclass(frozen=True, slots=True)
 class TrashRecord:
-    """One row of `tiering.trash`: a replaced copy of data, kept for a while so that the change can be undone.
+    """An old copy of data that is kept for a while so that a change can be undone. One row of `tiering.trash`.
 
     Attributes:
-        move_id: the move that superseded it; 0 if it was found without one.
-        keep_until: if set, the sweep also waits until then, by the database server's clock.
+        move_id: The move that replaced the copy, or 0 if no known move did.
+        keep_until: If set, the cleanup job keeps the copy at least until this time, by the database server's clock.
     """
 
     trash_id: int
@@ -193,19 +202,24 @@ class TrashRecord:
 
     @property
     def is_warm_range(self) -> bool:
-        """Whether the trashed copy is a range of documents that are still in the warm collection."""
+        """Whether this old copy consists of documents that are still in the warm MongoDB collection."""
         location = self.document_location
         return location is not None and location.is_warm_range(self.dataset)
 
 
 def fingerprint_to_json(fingerprint: Fingerprint) -> dict[str, Any]:
-    """Convert a fingerprint to JSON. Hashes are in hex, because many readers parse JSON numbers as doubles."""
+    """Convert a row count and column checksums (a fingerprint) to JSON.
+
+    The checksums are written in hex, because many JSON parsers read numbers as doubles.
+    """
     columns = [[c.name, c.value_count, f"{c.hash_sum:016x}"] for c in fingerprint.columns]
     return {"version": fingerprint.version, "rows": fingerprint.row_count, "columns": columns}
 
 
 def fingerprint_from_json(value: Mapping[str, Any] | None) -> Fingerprint | None:
-    """The inverse of `fingerprint_to_json`. JSON without a version is of version 1."""
+    """Parse a row count and column checksums (a fingerprint) from JSON. JSON without a version is taken as version
+    1.
+    """
     if value is None:
         return None
     columns = tuple(ColumnPrint(name, count, int(digits, 16)) for name, count, digits in value["columns"])
@@ -222,7 +236,7 @@ def is_same_copy(record: UnitRecord | None, other: UnitRecord | None) -> bool:
 
 
 def superseding_details(record: UnitRecord) -> MoveDetails:
-    """Return the details of a move that supersedes this copy."""
+    """Return move details that describe the copy that the move replaces, so that an undo can restore its record."""
     fingerprint = fingerprint_to_json(record.fingerprint) if record.fingerprint else None
     copy = SupersededCopy(tier=record.tier, row_count=record.row_count, sha256=record.sha256, fingerprint=fingerprint)
     return MoveDetails(superseded=copy)

@@ -1,4 +1,4 @@
-"""The ledger's record of each dataset's retention. Functions join the caller's transaction."""
+"""Store each dataset's retention period in `tiering.retention`. The functions run in the caller's transaction."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Install the ledger, and check its schema version on every new connection.
+"""Install Tiering's metadata tables (the ledger), and check their schema version on every new connection.
 
-An older ledger is migrated if the role may do so, and a newer one is refused. For a current ledger the check is one
-query, and Alembic (`migrations/`) is not imported.
+An older schema is migrated if the role may do so, and a newer schema is refused. If the schema is current, the check
+takes one query and does not import Alembic.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ _MISSING_OBJECT_ERRORS = (
 
 
 class LedgerDatabase(Postgres):
-    """The database that contains the ledger.
+    """The PostgreSQL database with Tiering's metadata tables. Each new connection checks their schema version.
 
     Args:
-        url: the warm database.
-        name: for error messages.
-        migrates: whether an older ledger is migrated on first use. If it is not migrated, statements that need the
-            newer schema fail with an error that says so, and all others work.
+        url: The URL of the warm database.
+        name: The name to use in error messages.
+        migrates: Whether to migrate an older schema on first use. Without a migration, only the statements that need
+            the newer schema fail, with an error that says so.
     """
 
     def __init__(self, url: SecretStr, name: str = "warm PostgreSQL", *, migrates: bool = True) -> None:
@@ -90,14 +90,16 @@ class LedgerDatabase(Postgres):
 
 
 def install_ledger(database: Postgres, *, repair: bool = False) -> None:
-    """Create the ledger, or migrate it to LEDGER_VERSION. Safe to run concurrently and to kill.
+    """Create Tiering's metadata tables, or migrate them to the current version. It is safe to run concurrently or to
+    kill.
 
     Args:
-        database: the warm database.
-        repair: run every revision even if the ledger is current, which recreates dropped tables and triggers.
+        database: The warm database.
+        repair: Whether to rerun every migration even if the schema is current, which recreates dropped tables and
+            triggers.
 
     Raises:
-        LedgerVersionMismatch: the ledger is newer than this program.
+        LedgerVersionMismatch: The tables are of a newer version than this program supports.
     """
     with database.transaction("install", "the ledger") as connection:
         version = read_version(connection)

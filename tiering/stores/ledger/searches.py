@@ -21,13 +21,14 @@ _RETURNING_ACTIONS = ["undo", "untier", "resume-tiering", "cancel", "reconcile"]
 
 @dataclass(frozen=True, slots=True)
 class SearchRecord:
-    """The row counts by time range that one search of a table found, and the table's state at that time.
+    """The cached result of scanning a table for rows to move, and the state of the table at that time.
 
     Attributes:
-        signature: identifies the table's files and the dataset's units.
-        audit_id, write_count: the end of the audit trail, and the server's count of writes, when it began.
-        read_share: the share of the table's pages that it read.
-        row_counts: unit start → row count, for all non-empty units that end by `before`.
+        signature: Identifies the table's data files and how the dataset is divided into time ranges.
+        audit_id: The ID of the last audit record when the scan began.
+        write_count: PostgreSQL's count of writes to the table when the scan began.
+        read_share: The fraction of the table's pages that the scan read.
+        row_counts: The number of rows in each non-empty time range that ends by `before`, keyed by the range's start.
     """
 
     signature: str
@@ -42,23 +43,25 @@ class SearchRecord:
 
 
 def read_search(connection: Connection, dataset: str) -> SearchRecord | None:
-    """Return a dataset's last search, if it has one."""
+    """Return the cached result of the last scan of a dataset's table for rows to move, or None."""
     return read_adopted_record(connection, _PLATFORM, dataset, SearchRecord)
 
 
 def put_search(connection: Connection, dataset: str, record: SearchRecord) -> None:
-    """Replace a dataset's last search."""
+    """Cache the result of scanning a dataset's table for rows to move, replacing the previous result."""
     put_adopted_record(connection, _PLATFORM, dataset, record)
 
 
 def list_taken_units(connection: Connection, dataset: str, audit_id: int) -> set[datetime]:
-    """Return the start of each unit whose hot rows a move has taken since a position in the audit trail."""
+    """Return the start of each time range whose rows have been moved out of the hot tier since the given audit
+    record.
+    """
     statement = "SELECT begin_at FROM tiering.audit WHERE audit_id > %s AND dataset = %s AND action = ANY(%s)"
     return {begin for (begin,) in fetch(connection, statement, (audit_id, dataset, _TAKING_ACTIONS))}
 
 
 def is_outdated(connection: Connection, dataset: str, audit_id: int) -> bool:
-    """Return whether the audit trail after `audit_id` shows that a cached search may be out of date.
+    """Return whether the audit records after `audit_id` show that the cached scan of a table may be out of date.
 
     That is the case if rows may have returned to the table, or if a move did not find its rows.
     """

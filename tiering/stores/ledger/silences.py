@@ -1,4 +1,4 @@
-"""Alert silences, stored in the ledger's database so that every process sees them."""
+"""Store which alerts are silenced and until when, in PostgreSQL so that every process sees them."""
 
 from __future__ import annotations
 

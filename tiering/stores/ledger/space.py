@@ -18,14 +18,16 @@ _IN_DATABASE = "reclaimed_at IS NULL AND store IN ('hot', 'warm', 'documents')"
 
 
 def sum_extra_bytes(connection: Connection, copying: list[str], passing: list[str], since: datetime) -> int:
-    """Return the extra bytes that moves occupy in the databases: reservations, trash and new warm copies.
+    """Return how much extra database disk space moves are using, in bytes.
+
+    This is the sum of the space reserved by running moves, the old copies kept for undo, and the new warm copies.
 
     Args:
-        connection: to the ledger.
-        copying: the datasets whose rows are copied out of the hot tier. Of another's exported units, only what
-            decompression has added counts.
-        passing: the datasets whose warm units are on their way to the lake.
-        since: the warm units of the other datasets count if they were written after this.
+        connection: A connection to the metadata database.
+        copying: The datasets whose rows are copied when they leave the hot tier. For other datasets, an old copy left
+            by a move to S3 counts only with the space that decompression added.
+        passing: The datasets whose warm data is about to be moved on to S3.
+        since: For the other datasets, warm data only counts if it was written after this time.
     """
     statement = f"""
         SELECT coalesce(sum(size), 0) FROM (
@@ -41,12 +43,15 @@ def sum_extra_bytes(connection: Connection, copying: list[str], passing: list[st
 
 
 def sum_read_copy_bytes(connection: Connection) -> int:
-    """Return the total size in bytes of the read copies (temporary warm copies of cold units) of all datasets."""
+    """Return the total size in bytes of all temporary copies of cold data in the warm tier."""
     return int(fetch_value(connection, "SELECT coalesce(sum(size_bytes), 0) FROM tiering.rehydrated"))
 
 
 def read_hot_row_bytes(connection: Connection, unit: Unit) -> float:
-    """Return the mean size of a unit's rows, with their indexes, when it last left the hot tier; 0 if unknown."""
+    """Return the average size of a time range's rows, including indexes, when they last left the hot tier.
+
+    Return 0 if the size is unknown.
+    """
     statement = """SELECT bytes_before::float8 / row_count FROM tiering.move
                    WHERE dataset = %s AND begin_at = %s AND transition = 'hot-to-warm' AND row_count > 0
                      AND NOT details ? 'chunks_stamp'
@@ -55,7 +60,9 @@ def read_hot_row_bytes(connection: Connection, unit: Unit) -> float:
 
 
 def list_begun_units(connection: Connection, dataset: str) -> set[datetime]:
-    """Return the start of each unit whose open move is sealed or has a reservation."""
+    """Return the start of each time range whose unfinished move has passed its first step or has reserved disk
+    space.
+    """
     statement = f"""SELECT begin_at FROM tiering.move WHERE dataset = %s AND {_RUNNING}
                     AND (state <> 'PLANNED' OR details ? 'reserved_bytes')"""
     return {begin for (begin,) in fetch(connection, statement, (dataset,))}
@@ -70,9 +77,9 @@ def reserve_bytes(connection: Connection, sizes: Mapping[int, int]) -> None:
 
 
 def record_wait(connection: Connection, plan: Plan) -> datetime:
-    """Record that a plan's moves are waiting for the disk or WAL budget.
+    """Record that a plan's moves must wait because the limit on disk space or WAL has been reached.
 
-    Return the time at which the dataset's moves of that transition began to wait.
+    Return the time since which the dataset's moves of this type have been waiting.
     """
     statement = """INSERT INTO tiering.budget_wait AS w VALUES (%s, %s, %s) ON CONFLICT (dataset, transition)
                    DO UPDATE SET since = least(w.since, excluded.since) RETURNING since"""
@@ -81,7 +88,7 @@ def record_wait(connection: Connection, plan: Plan) -> datetime:
 
 
 def end_wait(connection: Connection, dataset: str, moves: Iterable[Move]) -> None:
-    """Record that a dataset is no longer waiting for the budget, for the transitions of these moves."""
+    """Record that a dataset's moves of these types are no longer waiting for disk space or WAL."""
     # The table is read first, so that a role whose moves never wait needs no privilege to delete from it.
     if not fetch(connection, "SELECT FROM tiering.budget_wait WHERE dataset = %s", (dataset,)):
         return
@@ -90,15 +97,15 @@ def end_wait(connection: Connection, dataset: str, moves: Iterable[Move]) -> Non
 
 
 def sum_trash_bytes(connection: Connection, dataset: str) -> int:
-    """Return the size in bytes of a dataset's trash in the databases."""
+    """Return the size in bytes of a dataset's old copies that are kept for undo in PostgreSQL or MongoDB."""
     statement = f"SELECT coalesce(sum(size_bytes), 0) FROM tiering.trash WHERE dataset = %s AND {_IN_DATABASE}"
     return int(fetch_value(connection, statement, (dataset,)))
 
 
 def sum_saved_bytes(connection: Connection, dataset: str) -> int:
-    """Return the bytes of database space saved by moving a dataset's units.
+    """Return how many bytes of database space have been saved by moving a dataset's rows.
 
-    This is the units' size when they last left the hot tier, minus their current size in the warm tier.
+    This is the size of the rows when they last left the hot tier, minus their current size in the warm tier.
     """
     statement = """
         SELECT coalesce(sum(bytes_before - CASE tier WHEN 'warm' THEN size_bytes ELSE 0 END), 0) FROM tiering.unit
@@ -110,7 +117,10 @@ def sum_saved_bytes(connection: Connection, dataset: str) -> int:
 
 
 def count_unswept_rows(connection: Connection, dataset: str) -> int:
-    """Count the rows of committed hot-to-warm moves that have no trash left. This sweep will close these moves."""
+    """Count the rows moved from hot to warm whose old copies are gone, but whose moves are not yet marked RECLAIMED.
+
+    The current run of the cleanup job will mark those moves.
+    """
     statement = """SELECT coalesce(sum(row_count), 0) FROM tiering.move m
                    WHERE dataset = %s AND state = 'COMMITTED' AND transition = 'hot-to-warm' AND NOT EXISTS
                      (SELECT FROM tiering.trash t WHERE t.move_id = m.move_id AND reclaimed_at IS NULL)"""

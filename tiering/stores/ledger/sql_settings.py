@@ -1,7 +1,8 @@
-"""Record whether an installation evaluates a user's SQL with the database's time zone and date style, or in UTC.
+"""Record whether a user's SQL is evaluated with the database's time zone and date style, or in UTC.
 
-Releases up to 0.7 used UTC, so a ledger without the record keeps UTC. The record is a comment on a table of the ledger:
-every role can read it, and it needs no new version of the ledger, which would lock out the applications' older clients.
+Releases up to 0.7 used UTC, so an installation without this record keeps UTC. The record is a comment on the table
+`tiering.schema_version`. Every role can read a comment, and it needs no schema migration, which would lock out older
+clients.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Counts, sizes and times of units and moves, for the monitor and for reports. Read-only."""
+"""Read-only queries for the counts, sizes and times of moves and moved data, for monitoring and reports."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ FROM tiering.move WHERE dataset = %s AND state IN ('COMMITTED', 'RECLAIMED')) co
 
 
 def quarantine_counts(connection: Connection) -> dict[str, int]:
-    """Return dataset → the number of its quarantined units."""
+    """Count, per dataset, the time ranges whose move is blocked (quarantined) after a failed check."""
     return dict(fetch(connection, "SELECT dataset, count(*) FROM tiering.move WHERE state = 'QUARANTINED' GROUP BY 1"))
 
 
 def last_runs(connection: Connection, dataset: str) -> dict[datetime, str]:
-    """Return unit start → the run that last worked on the unit."""
+    """Return the name of the run that last worked on each of a dataset's time ranges, keyed by the range's start."""
     return dict(fetch(connection, _LAST_RUNS, (dataset,)))
 
 
@@ -49,7 +49,7 @@ def last_moved_at(connection: Connection, dataset: str) -> datetime | None:
 
 
 def move_times(connection: Connection, dataset: str, since: datetime) -> dict[Transition, dict[datetime, datetime]]:
-    """Return when each unit last completed each transition, as transition → unit start → time.
+    """Return when each type of move was last completed for each time range, as `{type: {range start: time}}`.
 
     Moves before `since` are omitted.
     """
@@ -61,13 +61,16 @@ def move_times(connection: Connection, dataset: str, since: datetime) -> dict[Tr
 
 
 def units_by_tier(database: Postgres) -> dict[str, int]:
-    """Count the ledger's units in each tier."""
+    """Count the moved time ranges (units) in each tier."""
     with database.transaction("query", "the ledger", read_only=True) as connection:
         return dict(fetch(connection, "SELECT tier, count(*) FROM tiering.unit GROUP BY tier ORDER BY tier"))
 
 
 def sum_bytes_by_class(connection: Connection) -> dict[tuple[str, str], int]:
-    """Return (dataset, storage class) → the size of its cold units, and of its files that have left STANDARD."""
+    """Return the bytes stored on S3 for each (dataset, storage class).
+
+    This counts the cold tier, and any other files that are no longer in the STANDARD class.
+    """
     rows = fetch(
         connection,
         """SELECT dataset, storage_class, sum(size_bytes)::bigint FROM tiering.unit
@@ -77,15 +80,16 @@ def sum_bytes_by_class(connection: Connection) -> dict[tuple[str, str], int]:
 
 
 def read_unit_arrays(connection: Connection, dataset: str) -> list[tuple[Any, ...]]:
-    """Group a dataset's units by tier, storage class and compression.
+    """Read a dataset's moved time ranges, grouped by tier, storage class and whether they are compressed.
 
-    Each row has those three, and then the units' begins, ends, rows and bytes as arrays in PostgreSQL's binary format.
+    Each row has those three values, followed by four arrays in PostgreSQL's binary format: the starts, ends, row counts
+    and sizes of the time ranges.
     """
     return fetch(connection, _UNITS, (dataset,))
 
 
 def sum_hot_sizes(connection: Connection, dataset: str) -> tuple[int, int, int]:
-    """Return (unit count, row count, former hot size in bytes) for the newest 30 units that left the hot tier."""
+    """Sum up the newest 30 time ranges that left the hot tier, as (number of ranges, rows, bytes in the hot tier)."""
     return fetch(connection, _WHEN_HOT, (dataset,))[0]
 
 
@@ -95,13 +99,15 @@ def read_move_progress(connection: Connection) -> object:
 
 
 def list_committed_since(connection: Connection, since: datetime) -> list[int]:
-    """List the ids of the moves that were committed since a time, and are not yet reclaimed."""
+    """List the IDs of the moves that were committed at or after `since`, and whose old copies are not yet cleaned
+    up.
+    """
     statement = "SELECT move_id FROM tiering.move WHERE changed_at >= %s AND state = 'COMMITTED' ORDER BY move_id"
     return [move_id for (move_id,) in fetch(connection, statement, (since,))]
 
 
 def sum_swept_since(connection: Connection, since: datetime) -> tuple[int, int]:
-    """Count the copies that were destroyed since a time, and their bytes."""
+    """Return the number and total size in bytes of the old copies that were permanently deleted at or after `since`."""
     statement = "SELECT count(*), coalesce(sum(size_bytes), 0) FROM tiering.trash WHERE reclaimed_at >= %s"
     [(copy_count, size_bytes)] = fetch(connection, statement, (since,))
     return int(copy_count), int(size_bytes)
@@ -125,14 +131,16 @@ def sum_moved_rows(connection: Connection, since: datetime, except_datasets: lis
 
 
 def sum_removed_object_bytes(connection: Connection, since: datetime) -> int:
-    """Add up the lake objects and files that were trashed or swept since a time."""
+    """Return the total size in bytes of the S3 files that were marked for deletion, or deleted, at or after `since`."""
     statement = """SELECT coalesce(sum(size_bytes), 0) FROM tiering.trash
                    WHERE store IN ('lake', 'files') AND coalesce(reclaimed_at, trashed_at) >= %s"""
     return int(fetch_value(connection, statement, (since,)))
 
 
 def sum_read_copy_rows(connection: Connection) -> int:
-    """Add up the rows of the read copies in a database; 0 if it has no ledger that the role may read."""
+    """Count the rows in all temporary warm copies of cold data. Return 0 if the record of them is missing or
+    unreadable.
+    """
     is_readable = """SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                      WHERE (nspname, relname) = ('tiering', 'rehydrated')
                        AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')"""

@@ -1,7 +1,8 @@
-"""Record which documents in cold Parquet files are superseded, meaning out of date.
+"""Record which documents in Parquet files are out of date (superseded).
 
-A document is superseded if it was changed or deleted during its move, or written again in another unit.
-`lifecycle/documents/` finds such documents and removes them from the files. Functions join the caller's transaction.
+A document is superseded if it was changed or deleted during its move, or written again with a time in another time
+range. `lifecycle/documents/` finds such documents and removes them from the files. The functions run in the caller's
+transaction.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from tiering.stores.postgres.connection import execute, fetch
 
 @dataclass(frozen=True, slots=True)
 class SupersededDocument:
-    """One row of tiering.superseded: a unit's time range, and the key of an `_id` (bson/keys.py)."""
+    """An outdated document in a Parquet file, identified by the file's time range and the document's normalized
+    `_id`.
+    """
 
     begin: datetime
     end: datetime
@@ -28,7 +31,7 @@ class SupersededDocument:
 
 
 def put_superseded(connection: Connection, unit: Unit, keys: Iterable[bytes]) -> None:
-    """Record documents in a unit's file as superseded. Idempotent."""
+    """Record that these documents in a time range's Parquet file are out of date. Repeating the call is safe."""
     rows = [(unit.dataset, unit.begin, unit.end, key) for key in keys]
     with connection.cursor() as cursor:
         statement = "INSERT INTO tiering.superseded (dataset, begin_at, end_at, id) VALUES %s ON CONFLICT DO NOTHING"
@@ -36,7 +39,7 @@ def put_superseded(connection: Connection, unit: Unit, keys: Iterable[bytes]) ->
 
 
 def list_superseded(connection: Connection, dataset: str, begin: datetime | None = None) -> list[SupersededDocument]:
-    """List the superseded documents of a dataset, or of its unit that starts at `begin`."""
+    """List the outdated documents in a dataset's Parquet files. With `begin`, list only those of that time range."""
     rows = fetch(
         connection,
         """SELECT begin_at, end_at, id FROM tiering.superseded WHERE dataset = %(dataset)s
@@ -47,6 +50,9 @@ def list_superseded(connection: Connection, dataset: str, begin: datetime | None
 
 
 def clear_superseded(connection: Connection, unit: Unit) -> None:
-    """Forget a unit's superseded documents. Call this in the transaction that replaces or removes the unit's file."""
+    """Delete the list of outdated documents in a time range's Parquet file.
+
+    Call this in the transaction that replaces or removes the file.
+    """
     statement = "DELETE FROM tiering.superseded WHERE dataset = %s AND begin_at = %s"
     execute(connection, statement, (unit.dataset, unit.begin))

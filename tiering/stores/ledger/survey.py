@@ -1,4 +1,4 @@
-"""Read-only queries that locate all units of a dataset in a few statements, however many units there are."""
+"""Read-only queries that find where all of a dataset's time ranges are stored, using only a few statements."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.times import newest_value_query
 
 PROBES_MAX = 100
-"""Tables probed per statement. Longer statements cost more in planning than they save in round trips."""
+"""How many tables one statement checks. Longer statements cost more in planning than they save in round trips."""
 
 SAMPLE_PAGES = 400
-"""About how many pages of a table are counted. The estimate is then within 10% in 19 of 20 tables."""
+"""About how many pages are sampled to estimate a table's row count. The error is below 10% for 95% of tables."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,10 @@ class PastMove:
 
 
 def tables_with_pages(connection: Connection, tables: Sequence[str]) -> list[str]:
-    """Filter out tables without pages, which are empty. A table that has since been renamed stays in the list."""
+    """Return the given tables except those that occupy no disk pages, and so are certainly empty.
+
+    A table that no longer exists under its name stays in the list.
+    """
     by_quoted = {regclass(table): table for table in tables}
     rows = fetch(
         connection,
@@ -68,7 +71,10 @@ def tables_with_rows(connection: Connection, tables: Sequence[str]) -> set[str]:
 
 
 def estimate_row_counts(connection: Connection, tables: Sequence[str]) -> dict[str, int]:
-    """Estimate the rows of tables without statistics. Exact up to SAMPLE_PAGES. Raises like `tables_with_rows`."""
+    """Estimate the row counts of tables that have no statistics, by sampling their pages.
+
+    The count is exact for a table of up to `SAMPLE_PAGES` pages. Raise NotFound if a table has been renamed.
+    """
     pages = """SELECT greatest(pg_relation_size(to_regclass(name)) / current_setting('block_size')::integer, 1)
                FROM unnest(%s::text[]) WITH ORDINALITY AS listed(name, place) ORDER BY place"""
     count = sql.SQL("(SELECT (count(*) / {1})::bigint FROM {0} TABLESAMPLE SYSTEM (100 * {1}) REPEATABLE (0))")
@@ -90,9 +96,9 @@ def newest_row_time(connection: Connection, table: str, dataset: Dataset) -> dat
 def list_unit_records(
     connection: Connection, dataset: str, within: tuple[datetime | None, datetime | None] = (None, None)
 ) -> list[UnitRecord]:
-    """List a dataset's units like `units.read_units`, but without the fingerprints, which are slow to read.
+    """List a dataset's moved time ranges without their checksums, which are slow to read.
 
-    `within` limits the result to units that start in that range.
+    `within` limits the result to the time ranges that start between those two times.
     """
     rows = fetch(
         connection,
@@ -106,15 +112,15 @@ def list_unit_records(
 
 
 def count_overlapping_units(connection: Connection, unit: Unit) -> int:
-    """Count the ledger's units that overlap a unit's range."""
+    """Count the dataset's moved time ranges that overlap the given time range."""
     statement = "SELECT count(*) FROM tiering.unit WHERE dataset = %s AND begin_at < %s AND end_at > %s"
     return int(fetch_value(connection, statement, (unit.dataset, unit.end, unit.begin)))
 
 
 def previous_unit_rows(connection: Connection, unit: Unit) -> int | None:
-    """Return the row count of the unit that ends where this hot unit begins.
+    """Return the row count of the time range that immediately precedes the given time range.
 
-    Return None unless that earlier unit has moved, or its move has passed the data quality check.
+    Return None unless the earlier range has been moved, or its move has passed the data quality check.
     """
     row = fetch_one(
         connection,
@@ -129,7 +135,9 @@ def previous_unit_rows(connection: Connection, unit: Unit) -> int | None:
 
 
 def lease_owners(connection: Connection, dataset: str) -> dict[int, str]:
-    """Return move id → the run that holds its lease now, according to the live locks and not the ledger."""
+    """Return the name of the run that is working on each move right now, by move ID, according to PostgreSQL's
+    locks.
+    """
     rows = fetch(
         connection,
         """SELECT m.move_id, m.lease_owner FROM pg_locks l JOIN tiering.move m ON m.move_id = l.objid::bigint
@@ -160,7 +168,10 @@ def latest_move_id(connection: Connection) -> int:
 
 
 def list_unit_moves(connection: Connection, dataset: str, begins: Sequence[datetime]) -> list[tuple[Any, ...]]:
-    """List (move id, begin, generation, transition, state) for some of a dataset's units, oldest move first."""
+    """List the moves of the time ranges that start at `begins`, oldest first.
+
+    Each entry holds the move ID, the start of the range, the version of its data, the type of move and the state.
+    """
     return fetch(
         connection,
         """SELECT move_id, begin_at, generation, transition, state FROM tiering.move
@@ -172,7 +183,11 @@ def list_unit_moves(connection: Connection, dataset: str, begins: Sequence[datet
 def list_stale_moves(
     connection: Connection, dataset: str, before: datetime
 ) -> list[tuple[int, str, datetime, str, datetime]]:
-    """List (move id, transition, begin, state, last change) for the moves in progress that last changed `before`."""
+    """List the unfinished moves that have made no progress since the time `before`.
+
+    Each entry holds the move ID, the type of move, the start of the time range, the state and the time of the last
+    change.
+    """
     return fetch(
         connection,
         """SELECT move_id, transition, begin_at, state, changed_at FROM tiering.move
@@ -182,7 +197,9 @@ def list_stale_moves(
 
 
 def read_ledger_state(connection: Connection) -> object:
-    """Return a value that changes with every write to a move or the audit trail; None if there is no ledger."""
+    """Return a value that changes whenever a move or the audit trail is written, or None if Tiering is not
+    installed.
+    """
     # Each write gives a row a new xmin, also where it leaves `changed_at` as it is.
     statement = "SELECT (SELECT sum(xmin::text::bigint) FROM tiering.move), (SELECT count(*) FROM tiering.audit)"
     return fetch_value(connection, "SELECT to_regclass('tiering.move')") and fetch(connection, statement)

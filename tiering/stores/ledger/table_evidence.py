@@ -1,4 +1,4 @@
-"""Store the state and the sampled rows used to detect migrations of each hot table (model/migration.py).
+"""Store the state and the sample rows with which Tiering notices that an application has migrated its table's data.
 
 Functions join the caller's transaction.
 """
@@ -28,9 +28,9 @@ def _sample_codec() -> TypeAdapter[list[SampledRow]]:
 
 
 def read_state(connection: Connection, dataset: str) -> tuple[int, MigrationState]:
-    """Return (version number, migration state) for a dataset.
+    """Return what Tiering knows about data migrations of a dataset's table, as (record version, state).
 
-    The version is 0 if no state is recorded, as in a ledger older than schema version 5.
+    The version is 0 if no state is recorded, as is the case before schema version 5.
     """
     statement = "SELECT version, state::text FROM tiering.table_evidence WHERE dataset = %s"
     if has_ledger_table(connection, "tiering.table_evidence") and (row := fetch_one(connection, statement, (dataset,))):
@@ -39,7 +39,8 @@ def read_state(connection: Connection, dataset: str) -> tuple[int, MigrationStat
 
 
 def read_sample(connection: Connection, dataset: str) -> list[SampledRow] | None:
-    """Return a dataset's sampled rows, oldest first, or None if this role may not read them.
+    """Return the rows sampled to detect migrations of a dataset's table, oldest first, or None if the role lacks
+    access.
 
     The dataset must already have a recorded state.
     """
@@ -61,7 +62,9 @@ def put_state(
 
 
 def read_horizon(connection: Connection, dataset: str) -> datetime | None:
-    """Return the end of the newest unit that has left the hot tier or has an open move."""
+    """Return the end of the newest time range that has left the hot tier or is being moved, or None if there is
+    none.
+    """
     statement = """SELECT greatest((SELECT end_at FROM tiering.unit WHERE dataset = %s ORDER BY begin_at DESC LIMIT 1),
                                    (SELECT max(end_at) FROM tiering.move WHERE dataset = %s AND state = ANY(%s)))"""
     horizon: datetime | None = fetch_value(connection, statement, (dataset, dataset, list(map(str, OPEN_STATES))))

@@ -1,7 +1,6 @@
-"""Lock a unit against moves, and edit its ledger records from outside the normal steps of a move.
+"""Lock a time range (a unit) against moves, and edit its records outside the normal steps of a move.
 
-A unit is one time range of a dataset. Deletes, erasures, undos, untiers and reconciliations use this module. Functions
-join the caller's transaction.
+Deleting, erasing, undoing, untiering and reconciling use this module. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ _LASTING_DETAILS = [
     *("delete", "selected", "tier", "time_format", "time_zone", "updated_field_ids", "update_digest"),
     "suppressed_triggers",
 ]
-"""The move details that survive a restart of the move, because it could not record them again.
+"""The details that are kept when a move is restarted, because the move could not determine them again.
 
-They describe a sealed partition or the trash of a delete.
+They describe a partition that was already detached, or the rows that a delete saved for undo.
 """
 
 
 def take_unit(connection: Connection, unit: Unit, operation: str) -> int | None:
-    """Prevent a unit from moving until the transaction ends, and return the id of its unfinished move, if any.
+    """Prevent a time range from moving until the transaction ends, and return the ID of its unfinished move, if any.
 
     Raise LeaseHeld if another run is working on that move.
     """
@@ -52,10 +51,11 @@ def take_unit(connection: Connection, unit: Unit, operation: str) -> int | None:
 
 
 def block_moves(connection: Connection, unit: Unit, operation: str) -> int | None:
-    """Keep schedulers from opening a move of the unit until the transaction ends. Return the id of its open move.
+    """Prevent new moves of a time range until the transaction ends, and return the ID of its unfinished move, if any.
 
-    An open move is locked, and cannot advance. Without one, an inserted and deleted row makes a scheduler wait on
-    the unique index of open moves; afterwards it checks whether its plan still fits the unit.
+    An unfinished move is locked so that it cannot advance. If there is none, a dummy move is inserted and deleted
+    again, which makes other runs wait on the unique index of unfinished moves. Such a run then checks whether its plan
+    is still valid.
     """
     placeholder = fetch_one(
         connection,
@@ -80,7 +80,7 @@ def block_moves(connection: Connection, unit: Unit, operation: str) -> int | Non
 
 
 def take_leases(connection: Connection, unit: Unit, move_ids: Sequence[int], operation: str = "undo") -> None:
-    """Hold the leases of a unit's moves until the transaction ends; LeaseHeld if a run has one."""
+    """Lock the given moves until the transaction ends. Raise LeaseHeld if another run is working on any of them."""
     statement = "SELECT bool_and(pg_try_advisory_xact_lock(%s, id)) FROM unnest(%s::int[]) AS id"
     # For an empty list, `bool_and` returns NULL, which is not a failure.
     if fetch_value(connection, statement, (LEASE_SPACE, list(move_ids))) is False:
@@ -90,7 +90,9 @@ def take_leases(connection: Connection, unit: Unit, move_ids: Sequence[int], ope
 
 
 def lock_for_untier(connection: Connection, unit: Unit) -> UnitRecord | None:
-    """Keep moves, deletes and erasures from changing a unit until the transaction ends, and return its record."""
+    """Prevent moves, deletes and erasures from changing a time range until the transaction ends, and return its
+    record.
+    """
     if block_moves(connection, unit, "untier"):
         raise errors.LeaseHeld(
             "untier",
@@ -102,7 +104,9 @@ def lock_for_untier(connection: Connection, unit: Unit) -> UnitRecord | None:
 
 
 def lock_unit_record(connection: Connection, unit: Unit) -> UnitRecord | None:
-    """Keep a unit's record from changing until the transaction ends, and return it."""
+    """Lock and return the record of where a time range is stored, or return None if the range is still in the hot
+    tier.
+    """
     statement = "SELECT FROM tiering.unit WHERE dataset = %s AND begin_at = %s FOR UPDATE"
     execute(connection, statement, (unit.dataset, unit.begin))
     return read_unit(connection, unit)
@@ -111,7 +115,7 @@ def lock_unit_record(connection: Connection, unit: Unit) -> UnitRecord | None:
 def _take_moves(
     connection: Connection, condition: str, arguments: Sequence[object], operation: str, hint: str
 ) -> list[int]:
-    """Hold the leases of the moves that satisfy a condition, and return their ids."""
+    """Lock the moves that match an SQL condition, and return their IDs. Raise LeaseHeld if one is being worked on."""
     statement = f"SELECT move_id, lease_owner FROM tiering.move WHERE {condition} ORDER BY move_id"
     owners = dict(fetch(connection, statement, arguments))
     for move_id, owner in owners.items():
@@ -137,7 +141,7 @@ def reset_move(connection: Connection, move_id: int, quarantine_problem: str | N
 
 
 def reset_for_erasure(connection: Connection, dataset: str, begin: datetime) -> None:
-    """Lock and reset a unit's move in progress, because its copy still contains the erased person's rows.
+    """Lock and reset a time range's unfinished move, because its copy still contains the erased person's rows.
 
     Raise LeaseHeld if another run is working on the move.
     """
@@ -147,12 +151,13 @@ def reset_for_erasure(connection: Connection, dataset: str, begin: datetime) -> 
 
 
 def restart_moves(connection: Connection, datasets: Collection[str]) -> None:
-    """Restart unfinished moves from their first step, and stop committed moves from removing their sources.
+    """Restart the unfinished moves of these datasets from their first step, after a restore or a failover.
 
-    The copies that these moves have made or verified may no longer exist. A quarantine stays in force.
+    The copies that the moves made or verified may no longer exist. For the same reason, committed moves that have not
+    yet removed their source documents will no longer do so. Moves that failed a check stay blocked.
 
     Raises:
-        LeaseHeld: a run is still working on one of them.
+        LeaseHeld: Another run is still working on one of the moves.
     """
     wanted = "dataset = ANY(%s) AND (state = ANY(%s) OR details->>'unsettled' = 'true')"
     arguments = (list(datasets), _OPEN)
@@ -184,7 +189,7 @@ def new_move_id(connection: Connection) -> int:
 def insert_move(
     connection: Connection, unit: Unit, transition: Transition, state: State, source: str, details: DetailsRecord
 ) -> MoveRecord:
-    """Record a move that was requested instead of planned. The caller has called `block_moves`."""
+    """Record a move that a user's command requested, rather than the scheduler. Call `block_moves` first."""
     move_id = fetch_value(
         connection,
         """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, source, details)
@@ -195,7 +200,10 @@ def insert_move(
 
 
 def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int) -> None:
-    """Record that moves were undone, and the unit's generation afterwards. An open move ends without a commit."""
+    """Mark moves as undone, and record the version number (`generation`) that their time range has afterwards.
+
+    An unfinished move is closed without being committed.
+    """
     details = MoveDetails(undone_generation=generation) | DocumentDetails(has_unretired_source=None)
     execute(
         connection,
@@ -211,9 +219,9 @@ def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int
 
 
 def mark_moves_undone(connection: Connection, unit: Unit) -> None:
-    """Mark all of a unit's moves as undone, except for deletes and untiers.
+    """Mark all moves of a time range as undone, except for those of `tiering delete` and `tiering untier`.
 
-    If the unit leaves the hot tier again, its tables get the same names as before.
+    If the time range leaves the hot tier again, its tables get the same names as before.
     """
     statement = """SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s
                    AND transition NOT IN ('delete', 'untier') AND NOT details ? 'undone'"""
@@ -221,7 +229,9 @@ def mark_moves_undone(connection: Connection, unit: Unit) -> None:
 
 
 def mark_rows_restored(connection: Connection, move: MoveRecord, row_count: int) -> None:
-    """Record that the rows which a delete took from a unit have been given back, so its trash need not be kept."""
+    """Record that an undo has restored the rows that were deleted from a time range, so their saved copy can be
+    removed.
+    """
     details = json.dumps(CorrectionDetails(is_undone=True, restored_count=row_count).to_json())
     statement = """WITH restored AS (UPDATE tiering.move SET details = details || %s::jsonb
                        WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)
@@ -232,7 +242,7 @@ def mark_rows_restored(connection: Connection, move: MoveRecord, row_count: int)
 
 
 def mark_rows_skipped(connection: Connection, move: MoveRecord, skipped_count: int) -> None:
-    """Record that the undo of an update has restored a unit's rows, except for this many."""
+    """Record how many rows of a time range the undo of an update had to skip."""
     details = json.dumps(UpdateDetails(skipped_count=skipped_count).to_json())
     statement = """UPDATE tiering.move SET details = details || %s::jsonb
                    WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)"""
@@ -240,10 +250,10 @@ def mark_rows_skipped(connection: Connection, move: MoveRecord, skipped_count: i
 
 
 def cancel_move(connection: Connection, unit: Unit) -> None:
-    """Delete the record of a unit's unfinished move, whose plan no longer matches the unit's state.
+    """Delete the record of a time range's unfinished move, because the move's plan is out of date.
 
-    A delete creates trash before it commits. That trash is detached from the move and left to the sweep, like the trash
-    of an unknown move.
+    An unfinished delete may already have saved rows for undo. Those are unlinked from the move, and the cleanup job
+    removes them later.
     """
     statement = """WITH forgotten AS (DELETE FROM tiering.move WHERE dataset = %s AND begin_at = %s AND state = ANY(%s)
                                       RETURNING move_id)
@@ -252,18 +262,18 @@ def cancel_move(connection: Connection, unit: Unit) -> None:
 
 
 def forget_unit(connection: Connection, unit: Unit) -> None:
-    """Remove the record of a unit that is hot again."""
+    """Delete the record of a moved time range after its rows have returned to the hot tier."""
     execute(connection, "DELETE FROM tiering.unit WHERE dataset = %s AND begin_at = %s", (unit.dataset, unit.begin))
 
 
 def delete_unit(connection: Connection, unit: Unit) -> None:
-    """Delete an empty unit from the ledger, with its open move, which could never finish."""
+    """Delete the record of an empty time range, together with any unfinished move of it, which could never finish."""
     cancel_move(connection, unit)
     forget_unit(connection, unit)
 
 
 def recount_unit(connection: Connection, unit: Unit, row_count: int) -> None:
-    """Set a warm unit's document count. A unit without documents leaves the ledger."""
+    """Update the number of documents in a warm time range. If the number is 0, delete the range's record."""
     if row_count == 0:
         delete_unit(connection, unit)
     else:
@@ -271,7 +281,9 @@ def recount_unit(connection: Connection, unit: Unit, row_count: int) -> None:
 
 
 def set_document_count(connection: Connection, unit: Unit, row_count: int) -> None:
-    """Set a warm unit's document count and clear its outdated fingerprint."""
+    """Update the number of documents in a warm time range, and clear its recorded checksum, which is now out of
+    date.
+    """
     execute(
         connection,
         """UPDATE tiering.unit SET row_count = %s, fingerprint = NULL, changed_at = clock_timestamp(),

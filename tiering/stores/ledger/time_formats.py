@@ -1,4 +1,4 @@
-"""Record which time format and zone were used to read the times of each moved unit's documents.
+"""Record which time format and time zone were used to read the timestamps of moved MongoDB documents.
 
 Functions join the caller's transaction.
 """
@@ -25,15 +25,15 @@ CONFLICT = f"""
     SELECT format, zone, min(begin_at), count(*) FROM tiering.time_format f
     WHERE dataset = {{}} AND NOT (format = {{}} AND zone IN ('', {{}})) AND {_HAS_COPY}
     GROUP BY 1, 2 ORDER BY 2 DESC LIMIT 1"""
-"""A query that finds moved documents whose times were read with a different format or zone.
+"""A query that finds moved documents whose times were read with a different format or time zone.
 
 Its parameters are a dataset, a format and a zone. The result row contains the other format and zone, the start of the
-first affected unit, and the number of affected units.
+first affected time range, and the number of affected time ranges.
 """
 
 
 def put_format(connection: Connection, unit: Unit, field: TimeField) -> None:
-    """Record that a unit's copy contains documents whose times can be read only with this format. Idempotent."""
+    """Record that the moved documents of a time range need this format and zone for their timestamps to be read."""
     statement = "INSERT INTO tiering.time_format VALUES (%s, %s, %s, %s) ON CONFLICT DO NOTHING"
     execute(connection, statement, (unit.dataset, unit.begin, str(field.format), field.zone))
 
@@ -49,5 +49,5 @@ def find_conflict(connection: Connection, dataset: str, field: TimeField) -> tup
 
 
 def forget_unused(connection: Connection, dataset: str) -> None:
-    """Delete the records of units that have no copy outside the hot collection any more."""
+    """Delete the recorded time formats of time ranges that no longer have documents outside the hot collection."""
     execute(connection, f"DELETE FROM tiering.time_format f WHERE dataset = %s AND NOT {_HAS_COPY}", (dataset,))

@@ -17,7 +17,7 @@ from tiering.stores.ledger.units import TRASH_COLUMNS, append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
 
 NO_MOVE = 0
-"""The `move_id` of trash that no move of this ledger has superseded."""
+"""The `move_id` that is recorded for an old copy of data if no known move replaced the copy."""
 
 
 def server_time(connection: Connection) -> datetime:
@@ -27,7 +27,10 @@ def server_time(connection: Connection) -> datetime:
 
 
 def lock_items(connection: Connection, items: Sequence[TrashRecord]) -> list[TrashRecord]:
-    """Lock trash rows until the transaction ends, and return those that are unchanged and not yet reclaimed."""
+    """Lock the records of old copies kept for undo, and return those that are unchanged and not yet deleted.
+
+    The locks last until the transaction ends.
+    """
     # Rows are locked in id order, here and in `lock_unit_trash`, so that the sweep and an undo cannot deadlock on them.
     rows = fetch(
         connection,
@@ -41,7 +44,7 @@ def lock_items(connection: Connection, items: Sequence[TrashRecord]) -> list[Tra
 
 
 def lock_unit_trash(connection: Connection, unit: Unit) -> list[TrashRecord]:
-    """Lock and return a unit's trash records whose copies have not been destroyed yet."""
+    """Lock and return the records of a time range's old copies that are still kept for undo."""
     rows = fetch(
         connection,
         f"""SELECT {TRASH_COLUMNS} FROM tiering.trash WHERE dataset = %s AND begin_at = %s AND reclaimed_at IS NULL
@@ -52,13 +55,13 @@ def lock_unit_trash(connection: Connection, unit: Unit) -> list[TrashRecord]:
 
 
 def field_ids(connection: Connection, item: TrashRecord) -> dict[str, int]:
-    """Return column name → field id as they were when a table was trashed; empty if that was not recorded."""
+    """Map the column names of a table that is kept for undo to their field IDs. Empty if they were not recorded."""
     statement = "SELECT field_ids FROM tiering.trash WHERE trash_id = %s"
     return dict(fetch_value(connection, statement, (item.trash_id,)) or {})
 
 
 def mark_reclaimed(connection: Connection, item: TrashRecord, actor: str) -> None:
-    """Record that a locked copy has been destroyed."""
+    """Record, also in the audit trail, that an old copy has been permanently deleted. Its record must be locked."""
     statement = "UPDATE tiering.trash SET reclaimed_at = clock_timestamp() WHERE trash_id = %s"
     execute(connection, statement, (item.trash_id,))
     details = {"store": item.store, "location": item.location, "bytes": item.size_bytes}
@@ -66,14 +69,14 @@ def mark_reclaimed(connection: Connection, item: TrashRecord, actor: str) -> Non
 
 
 def set_reclaimed(connection: Connection, store: str, location: str, *, is_gone: bool) -> None:
-    """Record whether a superseded copy has been destroyed."""
+    """Record whether an old copy that was kept for undo has been permanently deleted."""
     statement = """UPDATE tiering.trash SET reclaimed_at = CASE WHEN %s THEN clock_timestamp() END
                    WHERE store = %s AND location = %s AND (reclaimed_at IS NULL) = %s"""
     execute(connection, statement, (is_gone, store, location, is_gone))
 
 
 def set_size(connection: Connection, store: str, location: str, size_bytes: int) -> None:
-    """Record the size of trash that was filled after it had been recorded."""
+    """Update the recorded size of an old copy kept for undo, after more rows have been added to it."""
     statement = "UPDATE tiering.trash SET size_bytes = %s WHERE store = %s AND location = %s"
     execute(connection, statement, (size_bytes, store, location))
 
@@ -81,7 +84,10 @@ def set_size(connection: Connection, store: str, location: str, size_bytes: int)
 def put_in_trash(
     connection: Connection, unit: Unit, store: str, location: str, size_bytes: int, now: datetime, kept: timedelta
 ) -> None:
-    """Record a copy as trash that the sweep keeps for a given time, even if the ledger had it as destroyed."""
+    """Record data as an old copy that the cleanup job may delete after the period `kept`.
+
+    If the copy was recorded as already deleted, it is marked as existing again.
+    """
     execute(
         connection,
         """INSERT INTO tiering.trash (move_id, dataset, begin_at, store, location, size_bytes, trashed_at, keep_until)
@@ -92,20 +98,20 @@ def put_in_trash(
 
 
 def forget_trash(connection: Connection, store: str, location: str) -> None:
-    """Take a copy out of the trash, because it is authoritative again."""
+    """Remove a copy from the list of old copies awaiting deletion (the trash), because it is the valid copy again."""
     execute(connection, "DELETE FROM tiering.trash WHERE store = %s AND location = %s", (store, location))
 
 
 def remove_from_trash(connection: Connection, items: Sequence[TrashRecord]) -> None:
-    """Remove copies from the trash, because they are in use again."""
+    """Remove copies from the list of old copies awaiting deletion (the trash), because they are in use again."""
     execute(connection, "DELETE FROM tiering.trash WHERE trash_id = ANY(%s)", ([item.trash_id for item in items],))
 
 
 def lock_newest_matching(connection: Connection, dataset: str, pattern: str, since: datetime) -> str | None:
-    """Return the newest trash location in MongoDB that matches a regular expression, or None.
+    """Return the location of the newest old copy kept for undo in MongoDB that matches a regular expression, or None.
 
-    Only undestroyed copies that were trashed at or after `since` are considered. The record is locked so that the sweep
-    cannot destroy the copy.
+    Only copies that were set aside at or after `since` and still exist are considered. The record is locked so that the
+    cleanup job cannot delete the copy.
     """
     location: str | None = fetch_value(
         connection,
@@ -118,7 +124,9 @@ def lock_newest_matching(connection: Connection, dataset: str, pattern: str, sin
 
 
 def is_in_trash(connection: Connection, store: str, location: str) -> bool:
-    """Return whether a move has put a location in the trash, and it is still there."""
+    """Return whether the data at this location is an old copy that a move replaced, and that has not been deleted
+    yet.
+    """
     statement = (
         "SELECT 1 FROM tiering.trash WHERE store = %s AND location = %s AND move_id > 0 AND reclaimed_at IS NULL"
     )
@@ -126,7 +134,10 @@ def is_in_trash(connection: Connection, store: str, location: str) -> bool:
 
 
 def find_superseded_file(connection: Connection, unit: Unit, location: str) -> TrashRecord | None:
-    """Return a unit's lake file in the trash, unless rows of the unit have since been deleted or converted."""
+    """Return the record of a time range's replaced Parquet file, if the file is still kept for undo.
+
+    Return None if rows of the time range have since been deleted, updated or converted.
+    """
     row = fetch_one(
         connection,
         f"""SELECT {TRASH_COLUMNS} FROM tiering.trash t
@@ -139,14 +150,16 @@ def find_superseded_file(connection: Connection, unit: Unit, location: str) -> T
 
 
 def count_collection_items(connection: Connection, collection: str) -> int:
-    """Count the undestroyed trash records that refer to a collection (given as `side:name`) or to part of it."""
+    """Count the old copies kept for undo that are stored in a MongoDB collection, given as `hot:name` or
+    `warm:name`.
+    """
     statement = """SELECT count(*) FROM tiering.trash
                    WHERE reclaimed_at IS NULL AND store = 'documents' AND split_part(location, '@', 1) = %s"""
     return int(fetch_value(connection, statement, (collection,)))
 
 
 def close_moves(connection: Connection) -> None:
-    """Advance the moves whose superseded copies are all gone to RECLAIMED."""
+    """Set each committed move to its final state, RECLAIMED, once all of its old copies have been deleted."""
     # A move whose source still has its documents stays COMMITTED, so that a later run finds it and retires them.
     execute(
         connection,
@@ -157,7 +170,7 @@ def close_moves(connection: Connection) -> None:
 
 
 def has_open_erasure(connection: Connection) -> bool:
-    """Return whether an erasure was begun and has not ended."""
+    """Return whether an erasure of personal data has been started but not finished."""
     return bool(fetch_value(connection, "SELECT EXISTS (SELECT FROM tiering.erasure WHERE state = 'OPEN')"))
 
 

@@ -1,10 +1,11 @@
-"""Read and record the operations that have begun and not finished. Functions join the caller's transaction.
+"""Record which operations, such as deletes, have started but not finished.
 
-Updates, conversions and erasures keep their own state in the ledger. For the others, only the audit trail would say
-that they have not ended, and every query would have to scan it. So each gets a row in `tiering.table_evidence` while it
-is open. Every reader may select from that table, and the row's name, such as `orders/delete 17`, is no dataset's.
+Updates, conversions and erasures track their own state. Every other operation gets a row in `tiering.table_evidence`
+while it is unfinished, so that queries need not scan the audit trail. Every reader may select from that table, and a
+row name such as `orders/delete 17` cannot collide with a dataset's name.
 
-An operation is running if a process has its advisory lock, which the server releases when that process dies.
+An operation counts as running while a process holds its advisory lock, which PostgreSQL releases when the process dies.
+The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ def open_work(connection: Connection, work: UnfinishedWork, lock: str) -> None:
 
 
 def close_work(connection: Connection, work: UnfinishedWork) -> None:
-    """Remove what `open_work` has recorded, if anything."""
+    """Delete the record that marks an operation as unfinished, if there is one."""
     execute(connection, "DELETE FROM tiering.table_evidence WHERE dataset = %s", (_row_name(work),))
 
 

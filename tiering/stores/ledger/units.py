@@ -1,7 +1,7 @@
-"""The ledger: the PostgreSQL tables that record the authoritative copy of each unit and the state of each move.
+"""Read and write Tiering's main metadata tables (the ledger): where each time range is stored, and each move's state.
 
-Every state change is one `UPDATE … WHERE state = previous AND lease_epoch = mine`, so repeating it changes nothing and
-is detected. Functions that take a connection join the caller's transaction.
+Every state change is one `UPDATE … WHERE state = previous AND lease_epoch = mine`, so a repeated or outdated change has
+no effect and is detected. Functions that take a connection run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from tiering.stores.postgres.connection import (
 )
 
 Leases = dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]
-"""Move id → the leased move, or the error that prevented its lease."""
+"""The result of locking several moves: for each move ID, the locked move or the error that prevented the lock."""
 
 _MOVE_COLUMNS = """move_id, dataset, begin_at, end_at, generation, transition, state, source, target, details,
     row_count, bytes_before, bytes_after, checkpoints_passed, stage_seconds, problem, forced_because, lease_epoch"""
@@ -59,7 +59,10 @@ def _move_from_row(row: Sequence[Any]) -> MoveRecord:
 
 
 class Ledger:
-    """Reads and writes the records of units, moves, trash and holds in the warm database. Thread-safe."""
+    """Reads and writes Tiering's metadata: moves, moved time ranges, old copies kept for undo, and legal holds.
+
+    The tables are in the warm PostgreSQL database. The class is thread-safe.
+    """
 
     def __init__(self, database: Postgres) -> None:
         self.database = database
@@ -67,18 +70,18 @@ class Ledger:
     # -- moves ---------------------------------------------------------------------------------------------
 
     def open_moves(self, plan: Plan, policy_version: str) -> list[int]:
-        """Record a plan's moves as PLANNED and return the ids of its units' open moves, in plan order.
+        """Record a plan's moves in the state PLANNED, and return their IDs in the order of the plan.
 
-        Idempotent, and safe for concurrent schedulers: a unit has at most one open move, and the second caller gets the
-        first one's id. If another scheduler has completed a move since the plan was made, that move's id is returned
-        and running it changes nothing.
+        Repeated and concurrent calls are safe. A time range has at most one unfinished move, so a second caller gets
+        the ID of the existing move. If another run has already completed the move, that move's ID is returned, and
+        running it changes nothing.
         """
         with self.database.transaction("record moves of", plan.dataset) as connection:
             require_not_kept(connection, plan)
             return [self.open_move(connection, move, policy_version) for move in plan.moves]
 
     def open_move(self, connection: Connection, move: Move, policy_version: str) -> int:
-        """Record one move like `open_moves`, in the caller's transaction."""
+        """Record one move as PLANNED in the caller's transaction, and return its ID or that of the existing move."""
         unit = move.unit
         new_row = fetch_one(
             connection,
@@ -125,7 +128,9 @@ class Ledger:
         return [records[move_id] for move_id in move_ids]
 
     def moves(self, dataset: str | None, states: Sequence[State], begin: datetime | None = None) -> list[MoveRecord]:
-        """List the moves in the given states, oldest unit first: of one unit, one dataset, or all (None)."""
+        """List the moves in the given states, oldest time range first. `dataset` and `begin` filter the list unless
+        None.
+        """
         with self.database.transaction("list moves of", dataset or "all datasets") as connection:
             rows = fetch(
                 connection,
@@ -152,10 +157,10 @@ class Ledger:
 
     @contextlib.contextmanager
     def leases(self, move_ids: Sequence[int], owner: str) -> Iterator[Leases]:
-        """Hold the leases of several moves on one connection.
+        """Lock several moves for the duration of a `with` block, using one connection.
 
-        The locks end with the connection, so a killed run blocks nobody. The epoch is the fencing token: a run that
-        only seemed dead cannot advance a move after another run has taken over.
+        The locks end with the connection, so a killed run blocks nobody. Each lock increments the move's `lease_epoch`,
+        a fencing token, so a run that only seemed dead cannot advance a move after another run has taken over.
         """
         with self.database.session("lease move", ", ".join(map(str, move_ids))) as connection:
             # In autocommit mode the lock is released at once, so this only waits until the gate is open.
@@ -165,16 +170,17 @@ class Ledger:
     def advance(
         self, connection: Connection, record: MoveRecord, state: State, **update: Unpack[MoveUpdate]
     ) -> MoveRecord:
-        """Set a move's state in the caller's transaction, if its lease epoch and state still match `record`.
+        """Set a move's state in the caller's transaction, provided that no other run has changed or taken over the
+        move.
 
         Args:
-            connection: the transaction that also contains the step's effects.
-            record: the move as leased or as last advanced.
-            state: the next state, or the same one to record a target before writing it.
-            update: the other changes.
+            connection: The transaction that also contains the changes made by the move's step.
+            record: The move as it was when it was locked or last advanced.
+            state: The new state. Pass the current state to update only the other fields.
+            update: The other fields to change.
 
         Raises:
-            LeaseHeld: another run took the lease or advanced the move.
+            LeaseHeld: Another run has taken over or advanced the move.
         """
         # The names are formatted into the statement, so only known columns may pass.
         assert update.keys() <= MoveUpdate.__optional_keys__, f"not all are columns of a move: {list(update)}"
@@ -200,13 +206,13 @@ class Ledger:
         return _move_from_row(row)
 
     def require_lease(self, connection: Connection, record: MoveRecord) -> None:
-        """Check the lease and prevent a takeover until the caller's transaction ends.
+        """Check that this run still holds a move's lease, and prevent a takeover until the caller's transaction ends.
 
-        Needed for writes to a name that the next run also uses: a run that lost its lease without noticing must not
-        overwrite a copy that the other run has already verified.
+        Call this before writing to a table or file that a later run would also use. A run that lost its lease without
+        noticing must not overwrite a copy that the other run has already verified.
 
         Raises:
-            LeaseHeld: another run has already taken over.
+            LeaseHeld: Another run has already taken over.
         """
         # Taking a lease updates this row, and so waits for the share lock.
         statement = "SELECT 1 FROM tiering.move WHERE move_id = %s AND lease_epoch = %s FOR SHARE"
@@ -214,12 +220,14 @@ class Ledger:
             raise _lease_lost_error("hold lease", record)
 
     def advance_and_commit(self, record: MoveRecord, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
-        """Call `advance` in its own transaction."""
+        """Set a move's state and commit, in a transaction of its own. Raise LeaseHeld if another run has taken over."""
         with self.database.transaction("advance", str(record)) as connection:
             return self.advance(connection, record, state, **update)
 
     def record_stage_seconds(self, stage: str, seconds: Mapping[int, float]) -> None:
-        """Record how long a stage took for each move. Only used in reports, so it needs no lease."""
+        """Record how many seconds one step took for each move. The values are only for reports, so no lock is
+        needed.
+        """
         with self.database.transaction("note", stage) as connection:
             execute(
                 connection,
@@ -229,13 +237,13 @@ class Ledger:
             )
 
     def release(self, unit_name: str, dataset: str, begin: datetime, actor: str, force_reason: str) -> MoveRecord:
-        """Release a quarantined move, so that its checkpoint is retried or its copy is made again.
+        """Unblock a move that failed a check, so that it repeats its data quality check or makes its copy again.
 
-        Also resets a move that is stuck at COPIED or VERIFIED. With a `force_reason`, the failed checkpoint is ignored
-        instead of retried.
+        This also resets a move that is stuck in the state COPIED or VERIFIED. With a `force_reason`, the failed data
+        quality check is ignored instead of repeated.
 
         Raises:
-            NotFound: the unit's move is not QUARANTINED, COPIED or VERIFIED.
+            NotFound: The time range has no move in the state QUARANTINED, COPIED or VERIFIED.
         """
         with self.database.transaction("release", unit_name) as connection:
             row = fetch_one(
@@ -259,29 +267,29 @@ class Ledger:
     # -- units ---------------------------------------------------------------------------------------------
 
     def units(self, dataset: str, *, fingerprints: bool = True) -> list[UnitRecord]:
-        """List a dataset's units that have left the hot tier, oldest first.
+        """List the records of a dataset's time ranges that have left the hot tier, oldest first.
 
-        Most of the time goes into reading fingerprints. Pass `fingerprints=False` to skip them.
+        Reading their checksums takes most of the time. Pass `fingerprints=False` to skip them.
         """
         with self.database.transaction("list units of", dataset) as connection:
             return read_units(connection, dataset, fingerprints=fingerprints)
 
     def unit_bounds(self, dataset: str) -> list[tuple[datetime, datetime]]:
-        """List the time ranges of a dataset's units that have left the hot tier, oldest first."""
+        """List the start and end of each of a dataset's time ranges that has left the hot tier, oldest first."""
         statement = "SELECT begin_at, end_at FROM tiering.unit WHERE dataset = %s ORDER BY 1"
         with self.database.transaction("list units of", dataset) as connection:
             return fetch(connection, statement, (dataset,))
 
     def unit(self, dataset: str, begin: datetime) -> UnitRecord | None:
-        """Read one unit; None while it is hot."""
+        """Return the record of the time range that starts at `begin`, or None if the range is still in the hot tier."""
         with self.database.transaction("read unit of", dataset) as connection:
             records = read_units(connection, dataset, begin)
         return records[0] if records else None
 
     def put_unit(self, connection: Connection, record: UnitRecord) -> None:
-        """Insert or update a unit's record in the caller's transaction.
+        """Insert or update the record of where a time range is stored, in the caller's transaction.
 
-        The recorded key ranges are kept only if the unit's file is unchanged.
+        The recorded minimum and maximum keys are kept only if the range's Parquet file is unchanged.
         """
         copy = (record.tier, record.location, record.is_compressed, record.row_count, record.size_bytes)
         fingerprint = json.dumps(fingerprint_to_json(record.fingerprint)) if record.fingerprint else None
@@ -320,11 +328,10 @@ class Ledger:
         at: datetime,
         keep_until: datetime | None = None,
     ) -> None:
-        """Record a replaced copy as trash, for the sweep to destroy later. Idempotent.
+        """Record a replaced copy of data, so that the cleanup job deletes it once it is no longer needed for undo.
 
-        `origin` is the move that replaced the copy, or the copy's unit if there was no move.
-
-        A location that another move trashes again starts a new undo window.
+        `origin` is the move that replaced the copy, or the copy's time range if there was no move. Repeating the call
+        changes nothing. If a different move records the same location, the undo period starts again.
         """
         if isinstance(origin, Unit):
             move_id = 0
@@ -347,7 +354,9 @@ class Ledger:
         )
 
     def trash(self, dataset: str | None = None, before: datetime | None = None) -> list[TrashRecord]:
-        """List the superseded copies that are not yet deleted, optionally only those trashed before an instant."""
+        """List the old copies that are kept for undo. With `before`, list only those that were replaced before that
+        time.
+        """
         with self.database.transaction("list trash of", dataset or "all datasets") as connection:
             rows = fetch(
                 connection,
@@ -367,9 +376,9 @@ class Ledger:
         placed_at: datetime | None = None,
         end: datetime | None = None,
     ) -> None:
-        """Insert or replace a legal hold, in the ledger only.
+        """Insert or replace a legal hold in the metadata database only.
 
-        `compliance.holds.place_hold` also records the hold outside the ledger.
+        `compliance.holds.place_hold` also records the hold outside the database.
         """
         with self.database.transaction("hold", dataset) as connection:
             execute(
@@ -385,7 +394,7 @@ class Ledger:
             append_audit(connection, actor, "hold", dataset, begin, details)
 
     def lift_hold(self, dataset: str, begin: datetime | None, reason: str, actor: str) -> None:
-        """Lift a hold in the ledger alone; NotFound if there is none."""
+        """Lift a legal hold in the metadata database only. Raise NotFound if there is no such hold."""
         with self.database.transaction("lift hold on", dataset) as connection:
             lifted_count = execute(
                 connection,
@@ -403,7 +412,10 @@ class Ledger:
             append_audit(connection, actor, "lift-hold", dataset, begin, {"reason": reason})
 
     def holds(self, dataset: str | None = None) -> list[Hold]:
-        """List the active holds as they are stored. `lifecycle.read_holds` says what they protect."""
+        """List the active legal holds of one dataset, or of all datasets, exactly as they are stored.
+
+        To find out which data the holds protect, use `lifecycle.read_holds`.
+        """
         with self.database.transaction("list holds of", dataset or "all datasets") as connection:
             return [hold for hold in list_holds(connection) if dataset in (None, hold.dataset)]
 
@@ -451,7 +463,9 @@ def lock_move(connection: Connection, move_id: int) -> MoveRecord:
 
 
 def _move_still_applies(move: Move, unit: UnitRecord | None) -> bool:
-    """Return whether a planned move still applies to its unit's current state (None: hot)."""
+    """Return whether a planned move is still valid, given where its time range is now. `unit` is None for the hot
+    tier.
+    """
     # Deletes are never planned. The plan only meant to wait for an open one, which has ended since.
     if move.transition is Transition.CORRECTION:
         return False
@@ -476,7 +490,7 @@ def _move_still_applies(move: Move, unit: UnitRecord | None) -> bool:
 def read_units(
     connection: Connection, dataset: str, begin: datetime | None = None, *, fingerprints: bool = True
 ) -> list[UnitRecord]:
-    """Read a dataset's units in the caller's snapshot, oldest first."""
+    """Read the records of a dataset's moved time ranges, oldest first. With `begin`, read only that time range."""
     rows = fetch(
         connection,
         """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes,
@@ -489,7 +503,9 @@ def read_units(
 
 
 def read_unit(connection: Connection, unit: Unit) -> UnitRecord | None:
-    """Read a unit's record, of any generation, in the caller's snapshot; None while it is hot."""
+    """Read the current record of a time range, whatever its version. Return None if the range is still in the hot
+    tier.
+    """
     return next(iter(read_units(connection, unit.dataset, unit.begin)), None)
 
 

@@ -29,11 +29,12 @@ _KEY = "(dataset, begin_at, transition) = (%(dataset)s, %(begin)s, %(transition)
 
 @dataclass(frozen=True, slots=True)
 class ResultRecord:
-    """The summary of one stored result.
+    """The summary of one stored result of a data quality check.
 
     Attributes:
-        unit: the unit's name, without a generation.
-        outcome: "passed", "quarantined", "forced", or "failed" if the move was released or cancelled since.
+        unit: The name of the checked time range, such as `orders/2024-01-01`.
+        outcome: "passed", "quarantined" (the move is blocked), "forced" (the failure was overridden), or "failed" (the
+            move has since been unblocked or cancelled).
     """
 
     unit: str
@@ -50,12 +51,10 @@ class ResultRecord:
 def put_result(
     connection: Connection, move: MoveRecord, summary: tuple[str, int, int, bool], result: str, samples: str | None
 ) -> None:
-    """Store the result of a move's data quality check, in one round trip.
+    """Store the result of a move's data quality check, replacing the previous result for that time range and move type.
 
-    It replaces the previous result for the same unit and transition.
-
-    `summary` has the suite's name, the numbers of expectations and failures, and the verdict. `result` and `samples`
-    are JSON.
+    `summary` holds the name of the rule set, the number of rules, the number of failed rules, and whether the check
+    passed. `result` and `samples` are JSON.
     """
     arguments: dict[str, object] = dict(zip(("suite", "expectations", "failures", "success"), summary, strict=True))
     arguments |= {"dataset": move.unit.dataset, "begin": move.unit.begin, "transition": move.transition}
@@ -76,7 +75,7 @@ def put_result(
 
 
 def can_read_table(connection: Connection, table: str = "tiering.validation_result") -> bool:
-    """Return whether this role can read the table. A standby's or restored ledger of an earlier version lacks it."""
+    """Return whether the table exists and the current role may read it. An older schema version may lack the table."""
     return bool(fetch_value(connection, "SELECT has_table_privilege(to_regclass(%s), 'SELECT')", (table,)))
 
 
@@ -89,7 +88,7 @@ def list_results(
     limit: int | None = None,
     offset: int = 0,
 ) -> list[ResultRecord]:
-    """List the data quality results of one unit, one dataset or all datasets.
+    """List the results of data quality checks for one time range, one dataset or all datasets.
 
     Quarantined and failed results come first. Within each group, the newest come first.
     """
@@ -107,7 +106,7 @@ def list_results(
 
 
 def count_results(connection: Connection) -> dict[str, tuple[int, int]]:
-    """Count each dataset's results, and the failed ones among them."""
+    """Return the total and the failed number of stored data quality results, by dataset."""
     statement = (
         "SELECT dataset, count(*), count(*) FILTER (WHERE NOT success) FROM tiering.validation_result GROUP BY 1"
     )
@@ -115,12 +114,12 @@ def count_results(connection: Connection) -> dict[str, tuple[int, int]]:
 
 
 def read_result(connection: Connection, record: ResultRecord) -> Any:
-    """Read a result without its samples; None if it is gone."""
+    """Read the JSON result of a data quality check, without its sample values. Return None if it has been deleted."""
     return fetch_value(connection, f"SELECT result FROM tiering.validation_result WHERE {_KEY}", _result_key(record))
 
 
 def read_samples(connection: Connection, record: ResultRecord) -> Any:
-    """Read a result's samples; None if it has none."""
+    """Read the sample row values that a data quality check stored with its result, or None if there are none."""
     return fetch_value(connection, f"SELECT samples FROM {SAMPLES} WHERE {_KEY}", _result_key(record))
 
 
@@ -129,20 +128,20 @@ def _result_key(record: ResultRecord) -> dict[str, object]:
 
 
 def forget_results(connection: Connection, unit: Unit) -> None:
-    """Delete a unit's results and their samples."""
+    """Delete the results of a time range's data quality checks, including their sample row values."""
     statement = "DELETE FROM tiering.validation_result WHERE dataset = %s AND begin_at = %s"
     execute(connection, statement, (unit.dataset, unit.begin))
 
 
 def forget_samples(connection: Connection, unit: Unit) -> None:
-    """Delete the samples of a unit's results. The verdicts and counts stay."""
+    """Delete the sample row values from a time range's data quality results, but keep the outcomes and counts."""
     execute(connection, f"DELETE FROM {SAMPLES} WHERE dataset = %s AND begin_at = %s", (unit.dataset, unit.begin))
 
 
 def erase_samples(
     connection: Connection, datasets: Collection[str], until: datetime | None = None, *, dry_run: bool = False
 ) -> int:
-    """Delete the row samples of these datasets' results, and return how many results had samples.
+    """Delete the sample row values from these datasets' data quality results, and return how many results had any.
 
     With `until`, only samples taken up to that time are deleted. With `dry_run`, they are only counted.
     """
@@ -153,8 +152,8 @@ def erase_samples(
 def prune_results(connection: Connection, kept: int) -> int:
     """Delete old data quality results, and return how many were deleted.
 
-    Each dataset keeps its newest `kept` passed results and its newest `kept` failed results, except for those of
-    expired units. The result of a quarantined unit is never deleted.
+    Each dataset keeps its newest `kept` passed results and its newest `kept` failed results, unless their rows have
+    expired. A result that still blocks a move is never deleted.
     """
     return execute(
         connection,

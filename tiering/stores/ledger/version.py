@@ -1,4 +1,4 @@
-"""The ledger's schema version, as recorded by Alembic."""
+"""Read and check the schema version of Tiering's metadata tables, which Alembic records."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _connections_to_current_ledger: WeakSet[Connection] = WeakSet()
 
 
 def read_version(connection: Connection) -> int:
-    """Return the ledger's schema version, or NOT_INSTALLED. May roll back the connection's transaction."""
+    """Return the schema version of Tiering's metadata tables, or NOT_INSTALLED. This may roll back the transaction."""
     try:
         rows = fetch(connection, "SELECT version_num FROM tiering.schema_version")
     except (psycopg2.errors.UndefinedTable, psycopg2.errors.InsufficientPrivilege) as exc:
@@ -35,18 +35,18 @@ def read_version(connection: Connection) -> int:
 
 
 def remember_version(connection: Connection, version: int) -> None:
-    """Note the version that a new connection has found, for `has_ledger_table`."""
+    """Remember that a connection's metadata schema is up to date, so that `has_ledger_table` can skip its query."""
     if version == LEDGER_VERSION:
         _connections_to_current_ledger.add(connection)
 
 
 def has_ledger_table(connection: Connection, table: str) -> bool:
-    """Return whether a table that older ledger versions lack exists. No query is run if the ledger is current."""
+    """Return whether one of Tiering's metadata tables exists. No query is run if the schema is known to be current."""
     return connection in _connections_to_current_ledger or relation_exists(connection, table)
 
 
 def require_known_version(version: int) -> None:
-    """Raise LedgerVersionMismatch if a ledger of this version is newer than the program."""
+    """Raise LedgerVersionMismatch if this schema version of the metadata tables is newer than the program supports."""
     if version > LEDGER_VERSION:
         cause = (
             f"the ledger (Tiering's own tables) has schema version {version}, but this program supports only versions "

@@ -1,1 +1,1 @@
-"""MongoDB: `documents.py` works on one database, and `server/` on a whole server."""
+"""Access to MongoDB. `documents.py` works with one database, and `server/` works with a whole server."""

@@ -51,9 +51,11 @@ def majority_quorum(database: Database[Any]) -> dict[str, Any]:
 
 
 class LazyClient:
-    """The client for one URL. Thread-safe. `name` identifies the server in errors; `options` go to the driver.
+    """Creates a MongoDB client on first use, and recreates it when its password or its replica set changes.
+    Thread-safe.
 
-    With `is_watched`, a command that makes no progress is ended.
+    `name` identifies the server in error messages, and `options` are passed to pymongo. With `is_watched`, commands
+    that make no progress are stopped.
     """
 
     def __init__(self, url: SecretStr, name: str, *, is_watched: bool = False, **options: Any) -> None:
@@ -66,7 +68,8 @@ class LazyClient:
         self._seeds: frozenset[object] = frozenset()
 
     def get(self) -> MongoClient[dict[str, Any]]:
-        """Return the client. One that was opened with an earlier password stays usable.
+        """Return the MongoDB client, creating it if necessary. Clients that were returned before a password change stay
+        usable.
 
         Raises:
             SettingsError: the URL is missing or malformed.

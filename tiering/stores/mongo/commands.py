@@ -161,7 +161,9 @@ class _WatchedCommand(stalls.WatchedRequest):
 
 
 def _disconnect_from(host: str, port: int | None) -> None:
-    """Shut down this process's sockets to a server. The driver does not tell which of them a command uses."""
+    """Shut down all of this process's sockets to a server, because pymongo does not reveal which socket a command
+    uses.
+    """
     with suppress(OSError):
         peers = [host] if port is None else [entry[4] for entry in socket.getaddrinfo(host, port)]
         for descriptor in map(int, os.listdir("/dev/fd")):

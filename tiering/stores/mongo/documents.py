@@ -58,7 +58,7 @@ log = logging.getLogger(__name__)
 
 _Document = Mapping[str, Any]
 Projection = Sequence[str] | Mapping[str, str]
-"""Names of fields, or an expression for each. Empty for whole documents."""
+"""The fields to read from MongoDB: a list of names, or a map of names to expressions. Empty means whole documents."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -111,7 +111,7 @@ class MongoDatabase:
 
     @property
     def database(self) -> Database[dict[str, Any]]:
-        """The driver's database, for the adapters of features."""
+        """The underlying pymongo `Database`, for code that needs to use the driver directly."""
         client = self._client.get()
         try:
             return client.get_default_database(
@@ -121,17 +121,21 @@ class MongoDatabase:
             raise bad_url_error(self.name) from None
 
     def collection(self, collection: str) -> Collection[dict[str, Any]]:
-        """Return the driver's collection, without the write guard. To change data, use `writable_collection`."""
+        """Return the pymongo collection for reading. To change data, use `writable_collection`, which checks
+        permission.
+        """
         return self.database[collection]
 
     def writable_collection(self, collection: str, *, is_deletion: bool = False) -> Collection[dict[str, Any]]:
-        """Return the driver's collection for a change, if the guard allows one."""
+        """Return the pymongo collection for writing, after running the `guard` callback, which may refuse the write."""
         if self.guard:
             self.guard(is_deletion)
         return self.collection(collection)
 
     def pace(self, collection: str, count: int, size_bytes: int = 0) -> None:
-        """Wait until the replica set can take a write of `count` documents. A delete has no `size_bytes`."""
+        """Wait until the replica set has caught up enough for a write of `count` documents. Omit `size_bytes` for a
+        delete.
+        """
         if self.pacer:
             self.pacer.wait(collection, count * OPLOG_ENTRY_BYTES + size_bytes)
 
@@ -139,7 +143,9 @@ class MongoDatabase:
     def open_collection(
         self, collection: str, operation: str, seconds: float | None
     ) -> Iterator[Collection[dict[str, Any]]]:
-        """Yield the driver's collection, with its errors mapped and a timeout for the whole block."""
+        """Yield the pymongo collection, with one timeout for the whole block and pymongo's errors translated to
+        Tiering's.
+        """
         handle = self.collection(collection)
         with map_errors(operation, self.name), timeout(seconds):
             yield handle
@@ -209,7 +215,11 @@ class MongoDatabase:
             self._build_indexes(collection, [MARKER_INDEX])
 
     def _insert_target(self, collection: str) -> Collection[dict[str, Any]]:
-        """Return a collection to write to. A missing trash collection is first created, with Tiering's marker index."""
+        """Return a collection to insert into.
+
+        If it is a collection for keeping old documents for undo and does not exist yet, create it and mark it as
+        Tiering's.
+        """
         if _ANY_TRASH.fullmatch(collection) and not self.exists(collection):
             self.mark_as_own(collection)
         return self.writable_collection(collection)
@@ -226,13 +236,14 @@ class MongoDatabase:
         return False
 
     def prepare_collection(self, collection: str, time_field: TimeField) -> None:
-        """Create the time index that all reads here use, if it does not exist."""
+        """Create the index on a collection's time field, which reads by time range need, if it does not exist."""
         self.create_indexes(collection, [time_index(time_field)])
 
     def create_indexes(self, collection: str, wanted: Sequence[Index]) -> str:
-        """Create the collection and any `wanted` indexes that are missing, and drop ambiguous legacy indexes.
+        """Create a collection and the `wanted` indexes if they are missing, and return the new indexes' names as one
+        string.
 
-        Return the names of the indexes that were built, as text.
+        Indexes from old releases of Tiering are dropped if their keys could be confused with the application's indexes.
         """
         with map_errors("prepare", collection):
             database = self.writable_collection(collection).database
@@ -255,7 +266,8 @@ class MongoDatabase:
             return [dict(index) for index in self.collection(collection).list_indexes()]
 
     def copy_indexes(self, collection: str, indexes: Sequence[Index], reserved_count: int = 0) -> None:
-        """Create lookup-only copies of another collection's `indexes`, unless the copies already exist.
+        """Create copies of another collection's indexes, without their unique and TTL options, unless they already
+        exist.
 
         An index that cannot be built is skipped with a warning. Room is left for `reserved_count` more indexes under
         MongoDB's limit.
@@ -274,7 +286,9 @@ class MongoDatabase:
                     log.warning("the collection %s will not have the index %s: %s", collection, index["name"], reason)
 
     def _copy_index(self, collection: str, index: Index, reserved_count: int) -> str:
-        """Build a lookup-only copy of an index. Return an empty string on success, or the reason for the failure."""
+        """Build a copy of an index without its unique and TTL options. Return "" on success, or the reason for the
+        failure.
+        """
         if len(self.indexes(collection)) + reserved_count >= INDEXES_MAX:
             return f"a collection can have only {INDEXES_MAX} indexes"
         ignored_codes = (*_INDEX_CONFLICTS, _CANNOT_CREATE_INDEX, *UNFIT_CODES)
@@ -293,11 +307,13 @@ class MongoDatabase:
         return int(database.command(command, allowable_errors=ignored_codes).get("code", 0))
 
     def newest_time(self, collection: str, time_field: TimeField) -> datetime | None:
-        """Return the newest time of a document. Undated ones are ignored."""
+        """Return the latest timestamp in a collection's time field, ignoring documents without a valid timestamp."""
         return self._boundary_time(collection, time_field, EARLIEST, DESCENDING)
 
     def first_at_or_after(self, collection: str, time_field: TimeField, instant: datetime | None) -> datetime | None:
-        """Return the oldest time at or after an instant (None: the oldest of all)."""
+        """Return the earliest document timestamp at or after `instant`. If `instant` is None, search the whole
+        collection.
+        """
         return self._boundary_time(collection, time_field, instant or EARLIEST, ASCENDING)
 
     def _boundary_time(
@@ -332,7 +348,7 @@ class MongoDatabase:
                     yield micros
 
     def count(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
-        """Count the documents of `[begin, end)`."""
+        """Count the documents whose time is at or after `begin` and before `end`."""
         with map_errors("count", collection):
             return self.collection(collection).count_documents(time_field.filter(begin, end))
 
@@ -359,7 +375,9 @@ class MongoDatabase:
         return {_EPOCH + hour * _HOUR: count for hour, count in hours.items()}
 
     def count_undated(self, collection: str, time_field: TimeField) -> int:
-        """Count the documents that belong to no unit, because their field has no time."""
+        """Count the documents whose time field is missing or cannot be read as a time. Such documents are never
+        moved.
+        """
         with map_errors("count", collection):
             return self.collection(collection).count_documents(time_field.undated_filter())
 
@@ -373,7 +391,7 @@ class MongoDatabase:
         return self.read_matching(collection, time_field.filter(begin, end), time_field.name, batch_bytes=batch_bytes)
 
     def read_ids(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> Iterator[list[bytes]]:
-        """Read the `_id`s of the documents of `[begin, end)`, as `document_keys` returns them."""
+        """Yield the normalized `_id` values of the documents in the time range `[begin, end)`, in batches."""
         from tiering.stores.bson.batches import document_keys
 
         query = time_field.filter(begin, end)
@@ -476,13 +494,14 @@ class MongoDatabase:
                 self._write_despite_copied_indexes(collection, partial(target.bulk_write, requests, ordered=False))
 
     def _write_despite_copied_indexes(self, collection: str, write: Callable[[], object]) -> None:
-        """Run an idempotent bulk write, dropping any index of a Tiering collection that cannot index a document.
+        """Run an idempotent bulk write. If an index on one of Tiering's collections rejects a document, drop it and
+        retry.
 
-        The next installation rebuilds a dropped index if the application still has the original, and if the documents
-        can be indexed.
+        The next installation rebuilds the dropped index, provided that the application still has the original and the
+        documents can be indexed.
 
         Raises:
-            PermanentError: an index of the application's own collection cannot hold a document.
+            PermanentError: An index on the application's own collection rejects a document.
         """
         has_retried = False
         for _ in range(INDEXES_MAX):
@@ -509,10 +528,11 @@ class MongoDatabase:
         write()
 
     def copy_documents(self, collection: str, into: str, batch: RawBatch, condition: Filter) -> None:
-        """Copy the present versions of a batch's documents inside the server, if they match `condition`.
+        """Copy the documents with a batch's `_id` values to the collection `into` on the server, if they match
+        `condition`.
 
-        Replacing takes four times as long as inserting, so it is used only after an `_id` turned out to exist. Only the
-        documents that still equal the batch's are copied then.
+        The documents are first inserted, which is four times faster than replacing. If an `_id` already exists in the
+        target, the copy is repeated with replacement, but only for documents that still equal those in the batch.
         """
         from tiering.stores.bson.batches import document_ids
         from tiering.stores.mongo.remove import id_groups, ids_filter
@@ -564,7 +584,10 @@ class MongoDatabase:
             return removal.delete_in_transactions(batch) if self.has_transactions else removal.delete_by_filter(batch)
 
     def remove_range(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
-        """Delete every document of `[begin, end)`; return how many. Used for leftovers and by the sweep."""
+        """Delete every document in the time range `[begin, end)`, and return how many were deleted.
+
+        This is used to remove the leftovers of interrupted moves, and by the cleanup job.
+        """
         from tiering.stores.mongo.remove import id_groups, ids_filter
 
         target = self.writable_collection(collection, is_deletion=True)

@@ -148,7 +148,7 @@ def follows_refused_login(exc: Exception) -> bool:
 
 
 def missing_url_error(subject: str) -> errors.SettingsError:
-    """Return the error for a documents dataset without a configured server."""
+    """Return the error for a dataset that needs MongoDB when no MongoDB server is configured."""
     hint = (
         "Set TIERING_HOT_MONGO_URL. If you do not use MongoDB, remove these datasets from the policy file, or select "
         "other datasets with --class or --dataset."
@@ -202,7 +202,9 @@ def is_duplicate_id(error: dict[str, Any]) -> bool:
 
 
 def known_members(client: Any) -> frozenset[object]:
-    """Return the addresses that a client knows. Before its first use, they are those of its URL."""
+    """Return the server addresses that a MongoDB client knows. Before its first use, these are the addresses in its
+    URL.
+    """
     return frozenset(client.topology_description.server_descriptions())
 
 

@@ -40,7 +40,7 @@ def dataset_indexes(dataset: Dataset) -> list[Index]:
 
 
 def time_index(time_field: TimeField) -> Index:
-    """Specify the index on (time, `_id`), which all reads by time use."""
+    """Return the specification of the MongoDB index on (time, `_id`), which all reads by time range use."""
     return _own_index(f"by_{time_field.name}", time_field.name, "_id")
 
 
@@ -107,15 +107,15 @@ def find_hidden(wanted: Sequence[Index], existing: Sequence[Index]) -> list[Inde
 
 
 def list_copyable(existing: Sequence[Index]) -> list[Index]:
-    """List the application's indexes, apart from the one on `_id`."""
+    """List the indexes that the application created on a collection, except the index on `_id`."""
     return [index for index in existing if not is_own(index) and list(index["key"]) != ["_id"]]
 
 
 def lookup_copy(index: Index) -> Index:
-    """Return the specification for a lookup-only copy of an application's index, without TTL or uniqueness.
+    """Return the specification for a copy of an application's index, without its TTL and unique options.
 
-    A TTL would delete documents behind the ledger's back. Uniqueness would stop a move as soon as an application
-    has reused the value of a document that had left.
+    A TTL index would delete documents without Tiering's knowledge. A unique index would block moves once the
+    application reuses a value of a document that was already moved.
     """
     return {name: value for name, value in index.items() if name not in _UNCOPIED_OPTIONS}
 
@@ -132,9 +132,10 @@ def _lookup_content(index: Index) -> object:
 
 
 def omission_marker(index: Index) -> Index:
-    """Return the specification of an empty marker index, which records that `index` cannot be built on the data.
+    """Return the specification of an empty index that serves as a note that `index` cannot be built on a collection.
 
-    Without it, every run would scan the collection to find that out again. A changed index has another marker.
+    Without this note, every run would scan the collection and fail again. The note's name is derived from the index
+    definition, so a changed index is tried again.
     """
     options = sorted((name, repr(value)) for name, value in lookup_copy(index).items() if name != "hidden")
     name = _OMISSION_PREFIX + hashlib.sha256(repr(options).encode()).hexdigest()[:16]
@@ -142,7 +143,7 @@ def omission_marker(index: Index) -> Index:
 
 
 def is_omission_marker(index: Index) -> bool:
-    """Return whether an index is an `omission_marker`."""
+    """Return whether this is an empty index that Tiering created only to note that another index cannot be built."""
     return is_own(index) and index["name"].startswith(_OMISSION_PREFIX)
 
 

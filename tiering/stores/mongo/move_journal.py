@@ -1,7 +1,7 @@
-"""The journal of a move: which documents it has copied from a database, and which of them it has removed there.
+"""Record which MongoDB documents a move has copied from a database, and which of them it has removed there.
 
-It is in the source's database, so that a removal and its entry are one transaction, and are restored together.
-Entries have hashes, because an `_id` may be personal data.
+This journal is stored in the source database, so a removal and its journal entry share one transaction and are restored
+together. Entries contain hashes instead of `_id` values, because an `_id` may be personal data.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ class MoveJournal:
         self._entries.insert_one(self._build_entry("removed", ids), session=session)
 
     def remove_each(self, ids: Sequence[bytes], remove: Callable[[bytes], bool]) -> int:
-        """Remove and record documents without a transaction; return for how many `remove` succeeded.
+        """Call `remove` for each `_id` and record the removals, without a transaction. Return how many calls succeeded.
 
-        The entry comes first and is corrected afterwards. A crash then keeps a copy too many, never one too few.
+        The journal entry is written first and corrected afterwards. A crash can therefore leave an extra copy of a
+        document, but never loses one.
         """
         # The server persists writes in order, so none of these needs to wait for the disk.
         entries = self._entries.with_options(write_concern=WriteConcern(1))
@@ -70,7 +71,9 @@ class MoveJournal:
         return len(removed_ids)
 
     def read_hashes(self, kind: EntryKind) -> Iterator[list[bytes]]:
-        """Read the `id_hash` of each document that was copied, or removed, one entry at a time."""
+        """Yield the hashed `_id` values of the documents that the move copied or removed, as one list per journal
+        entry.
+        """
         with map_errors("read", COLLECTION):
             for entry in self._entries.find({**self._move, "kind": kind}):
                 joined = entry["ids"]
@@ -81,7 +84,7 @@ class MoveJournal:
 
 
 def forget_entries(servers: Sequence[MongoDatabase], unit: Unit | None = None) -> None:
-    """Delete the entries of a unit's moves, or all entries."""
+    """Delete the records of which documents were copied and removed by the moves of one time range, or by all moves."""
     of_unit = {} if unit is None else {"unit": unit.name}
     # In the other order, a crash would make the documents that were moved look deleted.
     for kind in ("copied", "removed"):

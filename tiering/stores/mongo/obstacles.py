@@ -1,4 +1,7 @@
-"""What prevents a collection from being tiered, and what its owner should know first. Read-only."""
+"""Find problems that prevent moving a MongoDB collection's documents, or that users should know about first.
+
+This module only reads from MongoDB.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,9 @@ def find_obstacles(server: MongoDatabase, dataset: Dataset, *, is_installed: boo
 
 
 def find_type_obstacles(server: MongoDatabase, name: str, options: dict[str, Any]) -> Iterator[Obstacle]:
-    """Yield an obstacle if the collection can never be tiered: a time series, capped, view or GridFS collection."""
+    """Report a problem if documents can never be moved out of a collection: a time series, capped, view or GridFS
+    type.
+    """
     remedy = "Replace the collection with an ordinary collection that has the same name and documents."
     if "timeseries" in options:
         yield Obstacle(f"documents cannot be moved out of {name}, a time series collection", remedy)
@@ -58,9 +63,9 @@ def find_type_obstacles(server: MongoDatabase, name: str, options: dict[str, Any
 
 
 def find_validator_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:
-    """Yield an obstacle if the collection's validator would reject existing documents when they are moved back.
+    """Report a problem if a collection's validator would reject its existing documents when they are moved back.
 
-    The first documents by `_id` and a random sample are checked. Unlike `find_obstacles`, this is not meant to be
+    Only the first documents by `_id` and a random sample are checked. Unlike `find_obstacles`, this is not meant to be
     called on every run.
     """
     name = dataset.hot_collection
@@ -125,7 +130,7 @@ def _sharding_obstacles(server: MongoDatabase, name: str, is_installed: bool) ->
 
 
 def _change_stream_obstacle(server: MongoDatabase, name: str, options: dict[str, Any], is_installed: bool) -> Obstacle:
-    """Return the obstacle which warns that change streams see moved documents as deletes.
+    """Return the warning that MongoDB change streams see moved documents as deletes.
 
     MongoDB keeps no list of stream consumers, so this is reported even if there is no sign of a consumer.
     """

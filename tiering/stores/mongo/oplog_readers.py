@@ -55,7 +55,7 @@ class OplogWindow:
 
 
 def record_archiver_position(client: MongoClient[Any], seconds: int, increment: int) -> None:
-    """Store the archiver's oplog position in MongoDB, where the pacer of bulk writes reads it.
+    """Save how far the archiver has read the oplog, so that bulk writes can wait for it when it falls behind.
 
     Errors are ignored, so that archiving continues if the server does not accept writes.
     """

@@ -36,13 +36,13 @@ _BURST_BYTES = 4 << 20
 
 
 class PacedDatabase(Protocol):
-    """What the pacer needs of the `MongoDatabase` that calls it."""
+    """The part of `MongoDatabase`'s interface that is needed to slow down bulk writes when replicas fall behind."""
 
     name: str
 
     @property
     def database(self) -> Database[dict[str, Any]]:
-        """The driver's database."""
+        """The underlying pymongo `Database`."""
 
     @property
     def has_transactions(self) -> bool:
@@ -55,7 +55,7 @@ class PacedDatabase(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class OplogBacklog:
-    """What the slowest reader has yet to read. Writes wait when no `free_bytes` are left."""
+    """How far the slowest reader of the MongoDB oplog is behind. Bulk writes wait once `free_bytes` reaches zero."""
 
     lag: Lag
     free_bytes: int
@@ -82,7 +82,8 @@ class OplogPacer:
         self._warnings: set[str] = set()
 
     def wait(self, collection: str, oplog_bytes: int) -> None:
-        """Return when a write of this size may begin. Call it outside a MongoDB transaction.
+        """Block until the oplog's readers have caught up enough for a write of this size. Call this outside a
+        transaction.
 
         Raises:
             StoreUnavailable: a member or the archiver is too far behind, and is not catching up.
@@ -102,7 +103,9 @@ class OplogPacer:
             self._polled_at = time.monotonic()
 
     def find_backlog(self, collection: str) -> OplogBacklog | None:
-        """Return the slowest reader's backlog; None if it has none, or the policy sets no `wal_budget`."""
+        """Return how far the slowest reader of the oplog is behind, or None if none is or the policy sets no
+        `wal_budget`.
+        """
         budget_bytes = self._policies.budget.wal_bytes
         if not budget_bytes:
             return None
@@ -190,9 +193,11 @@ class OplogPacer:
         return OplogBacklog(Lag(0, f"{member} is behind", hint), 0, is_unreachable=True) if member else None
 
     def _lag_seconds_max(self, collection: str) -> float:
-        """Return the `replica_lag_seconds` of the dataset that a collection belongs to, or the default.
+        """Return the maximum replica lag (`replica_lag_seconds`) of the dataset that a collection belongs to, or the
+        default.
 
-        The collection may be the dataset's hot, warm, trash or read copy collection.
+        The collection may be the application's, or one in which Tiering keeps warm documents, old copies or temporary
+        copies.
         """
         for dataset in self._policies.datasets:
             is_ours = re.fullmatch(rf"(warm|trash|stage_rehydrated)_{dataset.name}(_\d.*)?", collection)

@@ -1,4 +1,7 @@
-"""Delete only those documents that still equal their copies: the safety-critical part of `Documents`."""
+"""Delete MongoDB documents after they have been copied, but only if they have not changed since.
+
+This is the step that keeps a move from losing a concurrent write.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +50,15 @@ class Replacement(RawBSONDocument):
 
 
 class RemovalJournal(Protocol):
-    """Records which documents a removal has deleted (move_journal.py)."""
+    """The interface for recording which MongoDB documents a move has deleted. `move_journal.py` implements it."""
 
     def record_removed(self, session: ClientSession, ids: Sequence[bytes]) -> None:
         """Record the documents with these `_id`s as removed, inside the transaction that removes them."""
 
     def remove_each(self, ids: Sequence[bytes], remove: Callable[[bytes], bool]) -> int:
-        """Remove and record documents without a transaction; return for how many `remove` succeeded."""
+        """Call `remove` for each `_id` and record the removals, without a transaction. Return how many calls
+        succeeded.
+        """
 
 
 class ConditionalRemoval:
@@ -75,7 +80,10 @@ class ConditionalRemoval:
         self._journal = journal
 
     def delete_in_transactions(self, batch: RawBatch) -> int:
-        """Delete in transactions of a few hundred documents. On conflict, bisect to isolate the changed document."""
+        """Delete the unchanged documents of a batch, a few hundred per transaction, and return how many were deleted.
+
+        After a write conflict, the documents are split in half repeatedly to isolate the changed document.
+        """
         sorted_batch, times = self._sort_by_time(batch)
         removed = 0
         for part in sorted_batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
@@ -141,9 +149,11 @@ class ConditionalRemoval:
     def _delete_by_range(
         self, session: ClientSession, expected: dict[bytes, bytes], times: list[int]
     ) -> list[bytes] | None:
-        """Delete by time range, excluding other documents in it; None if those outnumber the ones to delete.
+        """Delete the unchanged documents with one time-range filter that excludes all other documents, and return their
+        IDs.
 
-        One scan of the time index takes little more than half the CPU time of a lookup per `_id`.
+        Return None without deleting if the range contains too many other documents. One scan of the time index takes
+        about half the CPU time of a lookup per `_id`.
         """
         assert self._time_field is not None
         time_filter = {self._time_field: {"$gte": DatetimeMS(times[0]), "$lte": DatetimeMS(times[-1])}}
@@ -188,7 +198,9 @@ class ConditionalRemoval:
         return unchanged
 
     def _check_deleted_count(self, deleted: int, unchanged: list[bytes]) -> None:
-        """Raise, which rolls back, if the server deleted a different number of documents than were compared."""
+        """Raise CommitConflict, which rolls back the transaction, if the number of deleted documents is not as
+        expected.
+        """
         if deleted != len(unchanged):
             raise CommitConflict(
                 "remove",

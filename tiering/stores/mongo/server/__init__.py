@@ -1,1 +1,1 @@
-"""A whole MongoDB server, for backups and replication. Start with `connection.py`."""
+"""Access to a whole MongoDB server, for backups and replication. Start with `connection.py`."""

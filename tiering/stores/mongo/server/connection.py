@@ -32,7 +32,7 @@ from tiering.stores.mongo.server.position import OplogPosition
 
 ADMIN_DATABASE = "admin"
 RECOVERY_DATABASE = "tiering_recovery"
-"""The database that records the server's incarnation. It is never backed up."""
+"""The MongoDB database that stores the ID of the server's history since its last restore. It is never backed up."""
 UNSAVED_DATABASES = ("local", "config", RECOVERY_DATABASE)
 
 ROUTER_MESSAGE = "isdbgrid"
@@ -82,17 +82,18 @@ class CollectionShape:
 
     @property
     def namespace(self) -> str:
-        """`database.collection`."""
+        """The collection's full name, in the form `database.collection`."""
         return f"{self.database}.{self.name}"
 
 
 @dataclass(frozen=True, slots=True)
 class OplogHistoryId:
-    """Identifies a server's history. Every restore starts a new one, because the oplog positions differ.
+    """Identifies one branch of a MongoDB server's history. Each restore starts a new branch with new oplog positions.
 
     Attributes:
-        is_side_copy: the server was restored to run beside the primary.
-        fork: what it was restored to: the `parent` incarnation, its `position`, and that entry's time `at`.
+        is_side_copy: Whether the server was restored to run beside production instead of replacing it.
+        fork: Where this branch left the previous one: the `parent` branch, the oplog `position`, and that entry's time
+            `at`.
     """
 
     name: str
@@ -170,7 +171,8 @@ class MongoServer:
     def can_be_archived(self) -> bool:
         """Return whether Tiering can archive this server's oplog.
 
-        The server must have an oplog, and Tiering's user must be allowed to read it and to record an incarnation.
+        The server must have an oplog. Tiering's user must be allowed to read the oplog, and to write to the database
+        `tiering_recovery`.
         """
         if not self.read_server_info()["replica_set"]:
             return False
@@ -317,13 +319,13 @@ class MongoServer:
         return OplogHistoryId(str(document["name"]), *flags, fork=document.get("fork", {}))
 
     def record_incarnation(self, incarnation: OplogHistoryId, *, note: str, now: datetime) -> None:
-        """Record a new incarnation."""
+        """Store the ID of the server's current history (its incarnation), which changes with every restore."""
         document = {"_id": "current", **asdict(incarnation), "note": note, "at": now}
         with map_errors("name", self.name):
             self._incarnation_collection().replace_one({"_id": "current"}, document, upsert=True)
 
     def forget_incarnation(self) -> None:
-        """Remove the record of the incarnation."""
+        """Delete the stored ID of the server's current history (its incarnation)."""
         with map_errors("name", self.name):
             self._incarnation_collection().delete_one({"_id": "current"})
 

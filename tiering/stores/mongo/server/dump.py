@@ -46,7 +46,7 @@ The last two occur in oplog archives from SecantusDB.
 CAP_OPTIONS = {"cappedSize": "size", "cappedMax": "max"}
 """Maps the `collMod` names of a capped collection's limits to their `create` names."""
 LIFTED_CAPS = {"size": 2**49, "max": 2**31 - 1}
-"""Limits under which a capped collection evicts nothing."""
+"""Size and count limits so high that a capped collection never evicts a document."""
 
 _EMPTY_TIMESTAMP = bytes([edit.TIMESTAMP]) + bytes(8)
 """On insert or replace, MongoDB overwrites a field that has this value with the current time."""
@@ -179,7 +179,7 @@ def create_indexes(
 
 
 def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
-    """Set the collection options that `create_collection` left out."""
+    """Set the collection options that were postponed until after loading the documents, such as the validator."""
     if late_options := {key: options[key] for key in LATE_OPTIONS if key in options}:
         modify_collection(server, namespace, late_options)
 
@@ -202,7 +202,10 @@ def modify_collection(server: MongoServer, namespace: str, options: Mapping[str,
 
 
 def _upsert_request(identity: Element, document: bytes) -> ReplaceOne[RawBSONDocument] | UpdateOne:
-    """Return the upsert of a document. Names starting with $ and empty timestamps need the slower pipeline form."""
+    """Build the bulk operation that inserts or replaces a document.
+
+    A document with a field name that starts with `$`, or with an empty timestamp, needs the slower pipeline update.
+    """
     has_dollar = b"$" in document and any(name.startswith(b"$") for name in edit.split_fields(document))
     if has_dollar or _has_empty_timestamp(document):
         return UpdateOne(id_filter(identity), [{"$replaceWith": {"$literal": RawBSONDocument(document)}}], upsert=True)

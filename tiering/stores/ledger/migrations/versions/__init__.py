@@ -1,1 +1,1 @@
-"""One revision for each schema version."""
+"""The Alembic migrations of Tiering's metadata tables, with one module per schema version."""

@@ -1,4 +1,4 @@
-"""Version 1: the ledger as the releases without a schema version created it."""
+"""Migration 1: create Tiering's metadata tables as they were before schema versions were introduced."""
 
 from tiering.stores.ledger.migrations import run_script
 
@@ -7,6 +7,6 @@ down_revision = None
 
 
 def upgrade() -> None:
-    """Create the ledger, or complete one that an earlier release created."""
+    """Create Tiering's metadata tables, or add what is missing from those of an earlier release."""
     run_script("schemas")
     run_script("ledger")

@@ -1,4 +1,4 @@
-"""Version 2: what the ledger needs to survive a restore or a failover."""
+"""Migration 2: add the metadata that Tiering needs to detect and recover from a restore or a failover."""
 
 from tiering.stores.ledger.migrations import run_script
 

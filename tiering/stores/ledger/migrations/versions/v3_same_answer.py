@@ -1,4 +1,4 @@
-"""Ledger version 3: add the records needed for a query to return the same result from every tier."""
+"""Migration 3: add the metadata that is needed for a query to return the same result from every tier."""
 
 from tiering.stores.ledger.migrations import run_script
 

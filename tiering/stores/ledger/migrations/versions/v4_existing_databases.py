@@ -1,4 +1,4 @@
-"""Ledger version 4: support tiering an application's existing database, and moving its rows back."""
+"""Migration 4: add the metadata for tiering an application's existing database, and for moving its rows back."""
 
 from tiering.stores.ledger.migrations import run_script
 

@@ -1,4 +1,4 @@
-"""Ledger version 5: support changes made outside Tiering, such as copying the database or editing the policy."""
+"""Migration 5: add the metadata for detecting outside changes, such as a copied database or an edited policy."""
 
 from tiering.stores.ledger.migrations import run_script
 

@@ -1,4 +1,4 @@
-"""Version 6: a legal hold covers a range of time."""
+"""Migration 6: give legal holds an end time, so that a hold covers a range of time."""
 
 from tiering.stores.ledger.migrations import run_script
 
@@ -7,5 +7,5 @@ down_revision = "5"
 
 
 def upgrade() -> None:
-    """Add the end of a hold's range."""
+    """Add the column `end_at` to the table of legal holds."""
     run_script("ledger_6")
