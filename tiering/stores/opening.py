@@ -1,4 +1,4 @@
-"""Open the lifecycle's stores from `Settings`."""
+"""Create the clients for all databases and buckets that moves use, from the settings."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Every store that the lifecycle uses. Each one connects on first use."""
+    """The clients for all databases and buckets that moves use. Each client connects on first use."""
 
     policies: Policies
     hot: Postgres
@@ -50,30 +50,36 @@ class Stores:
     files: Bucket
     lake_bucket: str
     open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
-    """Returns the hot and the warm MongoDB. A query of tables does not import their driver."""
+    """A function that returns the hot and the warm MongoDB, so that pymongo is only imported when it is needed."""
     has_mongo: bool
-    """Whether a hot or a warm MongoDB is configured, known without their driver."""
+    """Whether a hot or a warm MongoDB is configured. Reading this does not import pymongo."""
     is_one_database: bool
     scratch_dir: Path | None
     heat: HeatCounters
     lake_endpoint: LakeEndpoint
     ownership: Ownership
-    """Checks that this database owns the stores. Each bucket and MongoDB here consults it before a write."""
+    """Checks before each write to a bucket or to MongoDB that it belongs to this PostgreSQL database, not to a copy."""
     open_mirrors: Callable[[], dict[str, Bucket]] = dict
-    """Returns region name → lake bucket for every other region that could take over."""
+    """A function that returns the cold-tier bucket of each other region that could take over, by region name."""
     open_regions: Callable[[], dict[str, Bucket]] = dict
-    """Returns region name → lake bucket like `open_mirrors`, but includes regions that have no database."""
+    """A function that returns the cold-tier bucket of each other region by name, including regions without a
+    database.
+    """
     open_backups: Callable[[int], tuple[ObjectStore, Keyring] | None] = lambda timeout_seconds: None
     """Returns the backup location and its keys, or None if no backup key is configured."""
     region: str = ""
     platform_url: SecretStr | None = None
-    """The URL of the MongoDB behind the TradingAgents-CN gateway. Its stubs refer to rows of dataset `originals`."""
+    """The URL of TradingAgents-CN's own MongoDB. Documents archived from it are stored in the dataset `originals`."""
     is_reconciling: bool = False
-    """Set by `tiering reconcile`, whose own repairs must run while everything else waits for it."""
+    """Whether `tiering reconcile` is the caller. Its repairs must run while other operations are refused after a
+    restore.
+    """
 
     @property
     def lake(self) -> IcebergLake:
-        """The lake. Imported on first use, because that takes a second and many commands do not need it."""
+        """The Iceberg tables of the cold tier. They are opened on first use, because importing PyIceberg takes a
+        second.
+        """
         return self.open_lake()
 
     @property
@@ -83,32 +89,35 @@ class Stores:
 
     @property
     def hot_documents(self) -> MongoDatabase:
-        """The hot MongoDB."""
+        """The MongoDB database of the hot tier, which the application writes to."""
         return self.open_documents()[0]
 
     @property
     def warm_documents(self) -> MongoDatabase:
-        """The warm MongoDB."""
+        """The MongoDB database of the warm tier."""
         return self.open_documents()[1]
 
     def location(self, key: str) -> str:
-        """Return the URL of a lake object, as recorded in the ledger and in Iceberg."""
+        """Return the `s3://` URL of an object in the cold tier's bucket, given its key."""
         return self.objects.location(key)
 
     def key(self, location: str) -> str:
-        """Return the key of a lake object from its URL."""
+        """Return the key of an object in the cold tier's bucket, given its `s3://` URL."""
         return self.objects.key(location)
 
 
 HEAT_SECONDS = 5.0
-"""Timeout of the heat counters. Only the daily placement run waits for them; counting an access never blocks."""
+"""The timeout for reading the access counters in Redis. Counting an access never blocks, so only the daily job
+waits.
+"""
 
 
 @contextmanager
 def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True) -> Iterator[Stores]:
-    """Open the stores configured in the settings, and close their connections on exit.
+    """Yield clients for all configured databases and buckets, and close their connections on exit.
 
-    An older ledger is migrated on first use, unless `migrates` is false. A newer one is refused.
+    If Tiering's metadata tables are of an older version, they are migrated on first use, unless `migrates` is false. A
+    newer version is refused.
     """
     warm = LedgerDatabase(settings.warm_pg_url, migrates=migrates)
     hot = warm if settings.is_one_database else Postgres(settings.hot_pg_url, "hot PostgreSQL")
@@ -181,7 +190,10 @@ def _open_backups(settings: Settings, guard: BeforeWrite, timeout_seconds: int) 
 def _open_mirrors(
     settings: Settings, policies: Policies, guard: BeforeWrite | None, *, needs_database: bool = True
 ) -> dict[str, Bucket]:
-    """Return the lake's mirrors; with `needs_database`, only those in regions that can take over."""
+    """Return each other region's replica of the cold tier's bucket, by region name.
+
+    With `needs_database`, regions without a database are left out, because they cannot take over.
+    """
     regions = policies.regions
     mirrors = {}
     for name in regions.names if regions else ():
@@ -193,7 +205,7 @@ def _open_mirrors(
 
 
 def open_region_lake(region: RegionSettings) -> Bucket | None:
-    """Open a region's lake bucket, or return None if the region has no lake.
+    """Return a client for a region's cold-tier bucket, or None if the region has no such bucket.
 
     A witness region (a region without a database) may omit `lake_bucket`. The default bucket is then used, unless it is
     missing or may belong to another account.

@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 0.25
 
 STALLED_SECONDS = 600.0
-"""A wait fails when the lag has not shrunk for this long."""
+"""How many seconds a paused write waits for a replica or archive whose lag is not shrinking, before it fails."""
 
 EARLY_STALLED_SECONDS = 1.0
 """How long to wait for a lag that is still below its limit but is not shrinking.

@@ -81,7 +81,9 @@ def _filter_paths(query: dict[str, Any]) -> Iterator[str]:
 
 
 def _project(batch: RawBatch, paths: list[str]) -> RawBatch:
-    """Project documents to the top-level fields of `paths`, dropping documents that lack the first path's field."""
+    """Keep only the top-level fields that `paths` refer to, and drop documents that lack the field of the first
+    path.
+    """
     from tiering.stores.bson.batches import RawBatch, locate_values  # listing the indexes needs no numba
 
     names = list(dict.fromkeys(path.partition(".")[0] for path in paths))

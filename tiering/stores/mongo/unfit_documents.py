@@ -1,6 +1,7 @@
-"""Recognize that an index cannot hold a document, and find out which index it may be.
+"""Work out which MongoDB index rejected a document, and why.
 
-MongoDB's error names neither the index nor, as a rule, its fields. It may quote the whole document, so it is not shown.
+MongoDB's error does not name the index, and usually not its fields either. The error may quote the whole document, so
+it is never shown to the user.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ _TYPES_AND_REASONS = {
     16746: ("", "a numeric field name is ambiguous inside an array"),
     7246301: ("", "a field of a compound wildcard index is an array"),
 }
-"""By error code: the type of the index, if the code shows it, and what is wrong with the document."""
+"""Maps a MongoDB error code to the type of index that raises it (or ""), and to what is wrong with the document."""
 
 UNFIT_CODES = tuple(_TYPES_AND_REASONS)
-"""The error codes of a write or an index build for a document that the index cannot hold."""
+"""The MongoDB error codes which mean that a document cannot be indexed, during a write or an index build."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndexRefusal:
-    """Why an index refuses a document. `index_names` has several names if the error fits each of those indexes."""
+    """The reason why a MongoDB index rejected a document. `index_names` lists every index that could be responsible."""
 
     index_names: tuple[str, ...]
     reason: str
@@ -44,7 +45,7 @@ class IndexRefusal:
 
 
 def describe_code(code: int) -> str:
-    """Say what is wrong with a document, given one of `UNFIT_CODES`."""
+    """Return a description of what is wrong with a document, given MongoDB's code for an indexing error."""
     return _TYPES_AND_REASONS[code][1]
 
 
@@ -70,7 +71,7 @@ def find_refusal(write_error: Mapping[str, Any], indexes: Sequence[Index]) -> In
 
 
 def _can_raise(index: Index, code: int, message: str) -> bool:
-    """Return whether an index can cause an error whose code does not show the type of the index."""
+    """Return whether this index could have caused an indexing error whose code does not reveal the type of index."""
     names = {name for path in index["key"] for name in path.split(".")}
     if code == _PARALLEL_ARRAYS:  # "cannot index parallel arrays [b] [a]"
         return names >= set(re.findall(r"\[(.*?)\]", message))

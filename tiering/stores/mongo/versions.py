@@ -1,4 +1,4 @@
-"""MongoDB operations used to compare hot and moved versions of documents.
+"""MongoDB helpers for comparing a newly written document with the version that was moved to another tier earlier.
 
 They include `_id` lookups, a conditional write, and reading a collection's collation.
 """
@@ -20,9 +20,10 @@ from tiering.stores.mongo.remove import Replacement, binary_collation, iter_raw_
 
 
 def may_have_any(server: MongoDatabase, collection: str, keys: Sequence[bytes]) -> bool:
-    """Return False if a single range lookup proves that none of these `_id`s is in the collection.
+    """Quickly test whether a collection might contain any of these `_id` values. False means that it contains none.
 
-    The lookup is tried only if all of them are ObjectIds, which increase with time. Otherwise return True.
+    The test is one range lookup, and is only tried if all the values are ObjectIds, which increase with time. Otherwise
+    the result is True.
     """
     least = min(keys)
     greatest = max(keys)

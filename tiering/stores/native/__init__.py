@@ -1,1 +1,1 @@
-"""Support for numba kernels: compilation, raw memory access and hashing."""
+"""Helpers for functions that are compiled with Numba: cached compilation, raw memory access and hashing."""

@@ -1,8 +1,8 @@
-"""`@compiled`: numba compilation that releases the GIL and caches the machine code on disk.
+"""Decorators that compile functions with Numba, release the GIL, and cache the machine code on disk.
 
-numba caches next to the source, or else in the user's cache directory. If neither is writable (a read-only installation
-without a home), a new private directory is used for this process. Unlike numba's own cache, this one also loads from
-read-only directories, such as those of an image. Decision 28 has the measurements.
+Numba caches next to the source file, or else in the user's cache directory. If neither is writable, a new private
+directory is used for this process. Unlike Numba's own cache, this one also loads from read-only directories, such as
+those of a container image. Design decision 28 in `docs/decisions/` has the measurements.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ _configured_cache_dir: str = _config.CACHE_DIR
 
 
 class _Cache(FunctionCache):
-    """Load cached machine code without initialising the compiler, which saves every process 0.7 s and 47 MB.
+    """A Numba function cache that loads machine code without initializing the compiler, saving 0.7 s and 47 MB.
 
-    numba initialises the compiler before it checks the cache. It does so again on a miss, so compiling works as usual.
+    Numba's own cache initializes the compiler before every lookup. After a cache miss, Numba still initializes it and
+    compiles as usual.
     """
 
     def __init__(self, function: Callable[..., object]) -> None:
@@ -76,10 +77,10 @@ for _name, _address in _runtime.c_helpers.items():  # cached code calls these; n
 
 
 def compiled(function: Callable[..., object]) -> Any:
-    """Compile a function on first call, or load it from disk. The function must not allocate arrays.
+    """Decorate a function so that Numba compiles it on first call, or loads it from disk. It must not allocate arrays.
 
-    This disables numba's atomic reference counting of arrays on calls between kernels, which took a quarter of the time
-    of decoding rows. The Python callers keep the arrays alive.
+    Numba's reference counting of arrays is turned off, because it took a quarter of the time spent decoding rows. The
+    Python callers keep the arrays alive instead.
     """
     return _compile_cached(function, _nrt=False)
 

@@ -59,7 +59,10 @@ def _initial_state(length, seed):
 
 @compiled
 def hash_words(length, first, second, third, seed):
-    """Hash up to SHORT_BYTES_MAX bytes, given as three zero-padded words with the third shifted left by one byte."""
+    """Compute the lookup3 hash of up to 11 bytes, given as three zero-padded 32-bit words.
+
+    The third word must be shifted left by one byte.
+    """
     start = uint32(uint32(_START) + uint32(length))
     a, b, c = _mix(uint32(start + uint32(seed >> uint64(32))), uint32(start + uint32(seed & uint64(0xFFFFFFFF))), start)
     # A select instead of a branch, so that the compiler can vectorise the caller's loop.

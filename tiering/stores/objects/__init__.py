@@ -1,5 +1,6 @@
-"""The object stores. `S3Objects` in `s3.py` builds on `client.py`, `versions.py` and `classes.py`.
+"""Access to S3-compatible object storage, and to backup directories through the same interface.
 
-`connection.py` creates the client, with `prefixes.py` and `dialects.py`. `probe.py` tests a store's capabilities.
-`opening.py` opens a bucket, and `backups.py` the backup location, which may also be a directory (`directory.py`).
+The main class is `S3Objects` in `s3.py`, which builds on `client.py`, `versions.py` and `classes.py`. `connection.py`
+creates the botocore client, using `prefixes.py` and `dialects.py`. `probe.py` tests which features a server supports.
+`opening.py` opens a bucket. `backups.py` opens the backup location, which may be a directory (`directory.py`).
 """

@@ -11,12 +11,12 @@ from tiering.errors import TieringError
 
 
 def is_class_refused(error: TieringError) -> bool:
-    """Return whether the store lacks the requested storage class."""
+    """Return whether an error means that the S3 server does not support the requested storage class."""
     return _answer_field(error, "Error", "Code") == "InvalidStorageClass"
 
 
 def is_in_other_region(error: TieringError) -> bool:
-    """Return whether the store has redirected the request to the bucket's own region."""
+    """Return whether an error is an S3 redirect, which means that the bucket is in another region."""
     return _answer_field(error, "ResponseMetadata", "HTTPStatusCode") == HTTPStatus.MOVED_PERMANENTLY
 
 

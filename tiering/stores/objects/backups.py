@@ -1,4 +1,4 @@
-"""Open the backup location: a mounted directory, a bucket of another S3 endpoint, or a bucket beside the lake."""
+"""Open the place where backups are stored: a directory, a bucket on the main S3 server, or one on another server."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ BackupObjects = Bucket | BackupDirectory
 def open_backup_location(
     settings: Settings | RecoverySettings | RegionSettings, timeout_seconds: int = TIMEOUT_SECONDS
 ) -> BackupObjects:
-    """Open the backup location, without a network call.
+    """Return a client for the bucket or directory in which backups are stored, without making a network call.
 
-    The lake's credentials are used only for the lake's endpoint, and the AWS credential chain only there and for AWS.
+    The main S3 server's credentials are never sent to another server. AWS's default credential chain is only used for
+    the main server or for AWS itself.
 
     Raises:
-        SettingsError: another endpoint is configured without credentials.
+        SettingsError: A separate S3 server is configured for backups, but has no credentials.
     """
     if settings.backup_dir:
         return BackupDirectory(settings.backup_dir)
@@ -45,9 +46,9 @@ def open_backup_location(
 
 
 def require_backup_capability(location: BackupObjects) -> None:
-    """Raise Unsupported unless the location has create-only writes.
+    """Raise Unsupported unless the backup location supports writes that fail if the object already exists.
 
-    Backups keep their leases there, because they must work while the ledger is down.
+    Backups use such writes for their locks, because backups must work while PostgreSQL is down.
     """
     if isinstance(location, Bucket) and not location.has_create_only():
         cause = (

@@ -30,7 +30,7 @@ _QUICK_COPY_BYTES_MAX = 64 << 20
 _COPY_TIMEOUT_FACTOR = 20
 """Timeout multiplier for larger copies: a server may send nothing until the copy is complete."""
 COPIED_FROM = "tiering-from-version"
-"""Metadata key holding a copy's source version, so that a later run can finish the work of a killed one."""
+"""The S3 metadata key in which a copy records its source version, so that an interrupted copy can be finished later."""
 
 # Headers that describe an object. A copy sends them all again, because SeaweedFS 4.48 rejects MetadataDirective COPY on
 # an unversioned bucket: it does not count a new storage class as a change.
@@ -55,27 +55,28 @@ class ClassedBucket(VersionedBucket):
     whole_copy_max: int = WHOLE_COPY_MAX
 
     def change_class(self, key: str, storage_class: str, if_etag: str, *, keep_source: bool = False) -> ObjectStat:
-        """Change an object's storage class, preserving its bytes, metadata, tags and lock.
+        """Change an S3 object's storage class by copying it onto itself, preserving its bytes, metadata, tags and lock.
 
-        Can be repeated after a crash at any point. In a versioned bucket a concurrent overwrite is never lost, and no
-        old version is left behind unless it is locked; that one stays until its lock expires. In an unversioned bucket
-        this is as safe as the server's conditional copy.
+        The call can be repeated after a crash at any point. In a versioned bucket, a concurrent overwrite is never
+        lost, and the old version is deleted unless it is locked. In an unversioned bucket, this is as safe as the
+        server's conditional copy.
 
         Args:
-            key: the object's key.
-            storage_class: the new class.
-            if_etag: the expected ETag, from `stat` (`list` may report a different one for the same object).
-            keep_source: leave deleting the source version and checking for concurrent writes to `finish_change`, which
-                then also detects an overwrite that is still in progress now.
+            key: The object's key.
+            storage_class: The new storage class.
+            if_etag: The ETag that the object must have. Take it from `stat`, because `list` may report a different
+                ETag.
+            keep_source: Whether to leave the deletion of the old version, and the check for concurrent writes, to
+                `finish_change`. That later check also detects an overwrite that is still in progress now.
 
         Returns:
             The object's current state. Its ETag and modification time may have changed.
 
         Raises:
-            CommitConflict: the key now holds a different object, which was not touched.
-            InDeepArchive: the object must be restored first.
-            NotFound: no such object.
-            AccessDenied: also raised without permission to read the object's lock.
+            CommitConflict: The key now holds a different object, which was left unchanged.
+            InDeepArchive: The object must first be restored from archive storage.
+            NotFound: The object does not exist.
+            AccessDenied: A permission is missing, such as the permission to read the object's lock.
         """
         head = self._head_with_lock(key)
         current_stat = stat_from_head(key, head)
@@ -103,7 +104,8 @@ class ClassedBucket(VersionedBucket):
         return self._stat_copy(key, storage_class)
 
     def finish_change(self, key: str, if_etag: str = "") -> ObjectStat:
-        """Delete the source version that `change_class` left behind, if there is one. Idempotent.
+        """Finish a change of storage class by deleting the object's old version, if it still exists. Repeating this is
+        safe.
 
         Args:
             key: the object's key.
@@ -124,7 +126,8 @@ class ClassedBucket(VersionedBucket):
         return current_stat
 
     def request_restore(self, key: str, days: int, speed: str = "Bulk") -> RestoreStatus:
-        """Request temporary access to an archived object. A repeated request can only extend it.
+        """Ask S3 to restore an archived object temporarily. A repeated request can extend the period, but not shorten
+        it.
 
         Args:
             key: the object's key.
@@ -229,11 +232,12 @@ class ClassedBucket(VersionedBucket):
         return {"Bucket": self.bucket, "Key": key} | ({"VersionId": version} if version else {})
 
     def _delete_source_version(self, key: str, new_version: str, source: str) -> None:
-        """Delete the source version of a copy, or the copy itself if it hides another writer's newer version.
+        """After copying an object onto itself, delete the old version. If another write intervened, delete the copy
+        instead.
 
-        SeaweedFS 4.48 checks a copy's conditions without a lock and orders versions by when their write started: of 150
-        concurrent overwrites, 60 ended up below the copy. Also, a request that is retried after a lost response leaves
-        two copies.
+        The check is needed because SeaweedFS 4.48 tests a copy's conditions without a lock, so a copy can hide a
+        concurrent overwrite (60 of 150 in a test). Duplicate copies, which a retried request can leave, are deleted
+        too.
         """
         if not new_version or not source:
             return
@@ -248,7 +252,10 @@ class ClassedBucket(VersionedBucket):
             self.delete_versions((key, name) for name in (*other_versions, source))
 
     def _abandon_copies(self, key: str) -> CommitConflict:
-        """Delete the copies whose source version still exists, so that the other writer's object is current."""
+        """Undo a storage class change that raced with another write, and return the conflict error to raise.
+
+        The copies whose source version still exists are deleted, so that the other writer's version becomes current.
+        """
         names = self._version_ids(key)
         copies = [name for name in names if self.source_version(key, name) in names] if len(names) > 1 else []
         with suppress(ObjectLocked):

@@ -30,7 +30,7 @@ from tiering.stores.ports import BeforeWrite, ObjectStat, S3Credentials
 TIMEOUT_SECONDS = 30
 
 TEMPORARY = ".tiering-temporary-"
-"""The prefix of short-lived keys. Other listings omit them, so they are never backed up or mirrored."""
+"""The key prefix of temporary S3 objects. Ordinary listings omit them, so they are never backed up or replicated."""
 
 _client_lock = threading.Lock()
 
@@ -47,7 +47,7 @@ def is_listed(key: str, prefix: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _GuardedClient:
-    """Wraps a botocore client, and calls the write guard before every operation that may change the bucket."""
+    """Wraps a botocore client, and runs a check (the guard) that may refuse any operation that changes the bucket."""
 
     client: object
     guard: BeforeWrite
@@ -60,14 +60,15 @@ class _GuardedClient:
 
 @dataclass(frozen=True)
 class S3Bucket:
-    """The address and credentials of a bucket. Cheap to create: the client is shared within the process.
+    """The address and credentials of an S3 bucket. Instances are cheap, because the process shares one client.
 
     Attributes:
-        endpoint_url: the store's URL with its options.
-        bucket: a bucket's name, or `bucket/prefix`. All keys are relative to that prefix.
-        timeout_seconds: read timeout. Requests get three attempts, or one if this is below the default.
-        owner: an AWS account. S3 then refuses every request unless that account owns the bucket.
-        guard: runs before every request that changes the bucket.
+        endpoint_url: The S3 server's URL, including any options.
+        bucket: The bucket's name, or `bucket/prefix`. All keys are relative to that prefix.
+        timeout_seconds: The read timeout. A request is attempted three times, or only once if this is below the
+            default.
+        owner: An AWS account ID. If set, S3 refuses every request unless that account owns the bucket.
+        guard: A check that runs before every request that changes the bucket, and may refuse it.
     """
 
     endpoint_url: str
@@ -113,7 +114,7 @@ class S3Bucket:
         return _GuardedClient(client, self.guard) if self.guard else client
 
     def credentials(self) -> S3Credentials:
-        """Return the current credentials, for engines that connect to the store themselves."""
+        """Return the current S3 credentials, for tools such as DuckDB that connect to S3 themselves."""
         if access_key := self.access_key.get_secret_value():
             return S3Credentials(access_key, self.secret_key.get_secret_value(), None)
         from tiering.stores.objects.connection import find_credentials
@@ -128,11 +129,15 @@ class S3Bucket:
         return replace(self, timeout_seconds=seconds)
 
     def with_guard(self, guard: BeforeWrite | None) -> Self:
-        """Return the same bucket with another write guard."""
+        """Return a copy of this bucket client that calls `guard` before each write, to check that the write is
+        allowed.
+        """
         return replace(self, guard=guard)
 
     def with_name(self, bucket: str) -> Self:
-        """Return another `bucket` or `bucket/prefix` of the same store, with the same credentials and guard."""
+        """Return a client for another bucket (or `bucket/prefix`) on the same server, with otherwise the same
+        settings.
+        """
         return replace(self, bucket=bucket)
 
     def location(self, key: str) -> str:
@@ -152,11 +157,12 @@ class S3Bucket:
         return location.removeprefix(prefix)
 
     def ensure_bucket(self, *, versioned: bool = False, lockable: bool = False) -> None:
-        """Create the bucket if it does not exist, without the options that the store lacks. Safe to call concurrently.
+        """Create the bucket if it does not exist, skipping options that the server lacks. Concurrent calls are safe.
 
         Args:
-            versioned: enable versioning, also on an existing bucket unless it is shared.
-            lockable: enable Object Lock, which implies versioning. Only applied to a new bucket.
+            versioned: Whether to enable versioning. This also applies to an existing bucket, unless Tiering only uses a
+                prefix of it.
+            lockable: Whether to enable Object Lock, which implies versioning. This only applies to a new bucket.
         """
         is_new = False
         bucket = self
@@ -181,7 +187,9 @@ class S3Bucket:
             self._client.put_object_lock_configuration(Bucket=self.bucket, ObjectLockConfiguration=configuration)
 
     def is_in_account(self) -> bool | None:
-        """Return whether the account of the credentials has this bucket; None if they may not list its buckets."""
+        """Return whether the bucket belongs to the credentials' account, or None if they may not list the account's
+        buckets.
+        """
         with contextlib.suppress(AccessDenied), map_errors("find the owner of", self.bucket):
             return any(bucket["Name"] == self._name for bucket in self._client.list_buckets()["Buckets"])
         return None
@@ -213,7 +221,10 @@ class S3Bucket:
         return next((f"{rule[unit]} {unit.lower()}" for unit in ("Days", "Years") if rule.get(unit)), "")
 
     def expiry_rules(self, prefixes: Sequence[str]) -> list[str]:
-        """Name the lifecycle rules that delete current, untagged objects under these prefixes, if they can be read."""
+        """Return the IDs of the S3 lifecycle rules that would delete current, untagged objects under these prefixes.
+
+        The list is empty if the rules cannot be read.
+        """
         rules = []
         names = []
         with contextlib.suppress(PermanentError), map_errors("inspect bucket", self.bucket):
@@ -267,7 +278,7 @@ class S3Bucket:
             )
 
     def _verified_md5(self, key: str, file: IO[bytes], sha256: str) -> str:
-        """Return a file's Content-MD5, and check its SHA-256, since the store will not."""
+        """Return a file's Content-MD5 header value, after verifying its SHA-256 locally because the server cannot."""
         md5 = hashlib.md5(usedforsecurity=False)
         digest = hashlib.sha256()
         while block := file.read(1 << 20):
@@ -294,7 +305,7 @@ class S3Bucket:
             yield page
 
     def _head(self, key: str, version_id: str = "") -> Any:
-        """Send a HEAD request for an object, with exceptions mapped."""
+        """Send a HEAD request for an S3 object, and translate botocore's exceptions into Tiering's errors."""
         version = {"VersionId": version_id} if version_id else {}
         with map_errors("stat", self.location(key)):
             return self._client.head_object(Bucket=self.bucket, Key=key, **version)

@@ -1,4 +1,6 @@
-"""Create botocore's client. Imported on first use, because a query needs none and botocore takes 0.25 s to import."""
+"""Create the botocore S3 client. This module is imported on first use, because importing botocore takes 0.25
+seconds.
+"""
 
 from __future__ import annotations
 
@@ -110,10 +112,10 @@ def make_client(
     attempts: int,
     owner: str,
 ) -> Any:
-    """Create a thread-safe client, once for each set of arguments.
+    """Create a thread-safe botocore S3 client, or return the cached client for these arguments.
 
-    Three attempts with short timeouts cover outages of seconds (a lost packet, a restarting gateway). Prefect's retries
-    cover minutes, and need to see a failure in time to report it.
+    The client retries only briefly, which covers outages of a few seconds. Longer outages are left to Prefect's task
+    retries, so that the failure is reported promptly.
     """
     exempt_own_servers(endpoint.url)
     with map_errors("open object store", endpoint.url):

@@ -41,7 +41,7 @@ def content_md5(data: bytes) -> str:
 
 
 def parse_retry_after(text: str, now: datetime) -> float | None:
-    """Return the seconds to wait, from a number or an HTTP date; None if it is neither."""
+    """Convert a `Retry-After` header, which is a number or an HTTP date, to seconds. Return None if it is invalid."""
     if text.isascii() and text.isdigit():
         return float(text)
     with suppress(ValueError, TypeError, OverflowError):
@@ -67,7 +67,10 @@ def _add_create_only_header(header: str, params: dict[str, Any], context: dict[s
 
 
 def _delay_as_told(attempts_max: int, response: Any, attempts: int, **_: Any) -> float | bool | None:
-    """Return the seconds before the next attempt, False for no attempt, or None to let botocore decide."""
+    """Honor the `Retry-After` header of a throttled S3 request.
+
+    Return the seconds to wait before retrying, False to stop retrying, or None to let botocore decide.
+    """
     if response is None or response[0].status_code not in (429, 503):
         return None
     seconds = parse_retry_after(response[0].headers.get("Retry-After", ""), datetime.now(UTC))

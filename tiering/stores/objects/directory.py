@@ -1,8 +1,10 @@
-"""The object store in a mounted directory, for backups: one plain file for each object.
+"""Store backups in a mounted directory instead of on S3, as one plain file per object.
 
-A file is written and synced under a temporary name, and then linked to its key. A hard link is atomic and fails if the
-name exists, also on NFS. A marker file distinguishes the store from the empty mount point of an absent disk.
-No hash is stored beside a file: the vault authenticates everything that it reads.
+A file is written and synced under a temporary name, and then hard-linked to its final name. Linking is atomic and fails
+if the name exists, even on NFS. A marker file distinguishes the backup directory from the empty mount point of a
+missing disk.
+
+No hashes are stored next to the files, because the backup repository authenticates everything that it reads.
 """
 
 from __future__ import annotations
@@ -36,18 +38,20 @@ _LINK_ATTEMPTS = 5
 
 @dataclass(frozen=True)
 class BackupDirectory(ObjectStore):
-    """A directory as an `ObjectStore`.
+    """A local or mounted directory that stores backups through the same interface as an S3 bucket.
 
-    New files and folders get the permissions that `root` gives to its owner and its group, and none for other users.
-    What the superuser writes belongs to the owner of `root`. Every method raises StoreUnavailable while the marker is
-    missing, so that an unmounted disk is never mistaken for a store without objects.
+    New files and folders get the owner and group permissions of `root`, and no permissions for other users. Files that
+    the superuser writes belong to the owner of `root`. Every method raises StoreUnavailable if the marker file
+    `.tiering-backups` is missing, so that an unmounted disk is never mistaken for an empty one.
     """
 
     root: Path
     guard: BeforeWrite | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def initialize(self) -> None:
-        """Write the marker, and create the directory if its parent exists. Idempotent."""
+        """Create the backup directory and the marker file that identifies it. The parent directory must already
+        exist.
+        """
         with self._map_errors("initialize", "", is_marked=False):
             if not self.root.parent.is_dir():
                 hint = "Mount the disk, or correct the path."
@@ -65,7 +69,7 @@ class BackupDirectory(ObjectStore):
             return
 
     def with_guard(self, guard: BeforeWrite | None) -> Self:
-        """Return the same directory with another write guard."""
+        """Return a copy of this object that calls `guard` before each write, to check that the write is allowed."""
         return replace(self, guard=guard)
 
     def set_modified_at(self, key: str, at: datetime) -> None:

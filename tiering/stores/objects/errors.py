@@ -147,7 +147,7 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
 
 
 def is_transient(exc: exceptions.ClientError) -> bool:
-    """Return whether a request may succeed later, unlike one that the store denies or does not implement."""
+    """Return whether an S3 error is temporary, so that the request may succeed if it is retried later."""
     # A store that lacks the request, such as moto, can answer 500 without an S3 error code every time.
     if exc.response["Error"].get("Code") == "500":
         return False

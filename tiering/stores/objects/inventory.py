@@ -1,6 +1,6 @@
-"""Compare two buckets of any size by their listings, and by content where those are inconclusive.
+"""Compare an S3 bucket with its replica in another region, using listings first and contents only where needed.
 
-Does not copy or delete; `regions/mirror.py` does.
+This module never copies or deletes objects. `regions/mirror.py` does that.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ StatPair = tuple[ObjectStat | None, ObjectStat | None]
 
 
 class DifferenceKind(StrEnum):
-    """How an object differs between a region and its mirror."""
+    """How an S3 object differs between a bucket and its replica in another region."""
 
     MISSING = "missing"
     DIFFERS = "differs"
@@ -37,7 +37,10 @@ class DifferenceKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MirrorDifference:
-    """An object that is missing or different in the mirror. `is_archived`: it must be restored to be copied."""
+    """An S3 object that is missing or different in another region's replica of the bucket.
+
+    `is_archived` says whether the object must be restored from archive storage before it can be copied.
+    """
 
     key: str
     kind: DifferenceKind
@@ -46,10 +49,10 @@ class MirrorDifference:
 
 
 def pair_listings(source: Iterable[ObjectStat], target: Iterable[ObjectStat]) -> Iterator[StatPair]:
-    """Join two listings by key, in bounded memory.
+    """Pair up the entries of two bucket listings by key, using a limited amount of memory.
 
-    An unmatched entry is paired with None, and the caller must check it again. Servers list in different orders
-    (SeaweedFS by directory, S3 by the bytes of the whole key), so its match may come much later.
+    An entry without a match is paired with None, and the caller must confirm that the object is really missing. Servers
+    list keys in different orders (SeaweedFS by directory, S3 by the whole key), so the match may appear much later.
     """
     # In each of these pairs, index 0 is the source and index 1 the target.
     sides = iter(source), iter(target)
@@ -82,14 +85,17 @@ def compare_objects(
     *,
     read: bool = False,
 ) -> Iterator[MirrorDifference | None]:
-    """Yield the difference for each pair; None if they match or the object exists only in the mirror.
+    """Compare objects with their replicas, and yield for each pair how the replica differs.
+
+    None is yielded if the two match, or if the object exists only in the replica.
 
     Args:
-        source: the region's bucket.
-        target: its mirror.
-        pairs: the output of `pair_listings`.
-        settled_before: objects written to the source after this may still be in transit.
-        read: hash every object in the mirror, not only those whose listings differ.
+        source: The original bucket or directory.
+        target: The bucket that holds the replicas.
+        pairs: The output of `pair_listings`.
+        settled_before: Objects written after this time are not reported as missing, because they may still be in
+            transit.
+        read: Whether to download and hash every replica, instead of only those whose listings differ.
     """
 
     def compare_pair(pair: StatPair) -> MirrorDifference | None:

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from botocore.client import BaseClient
 
 STATS = "Stats"
-"""The key that holds the entries of a `list_objects_v2` page, instead of `Contents`."""
+"""The dict key under which Tiering's parser puts the objects of a `list_objects_v2` page, instead of `Contents`."""
 
 _Response = dict[str, Any]
 
 
 def install_parser(client: BaseClient) -> None:
-    """Install this parser for `list_objects_v2` in a botocore client."""
+    """Make a botocore client use Tiering's faster XML parser for `list_objects_v2` responses."""
     # The wildcard makes this run before botocore's error check, which would parse the whole page again.
     client.meta.events.register("before-parse.*.ListObjectsV2", _parse_page)
 
@@ -64,7 +64,7 @@ def _parse_page(response_dict: _Response, customized_response_dict: _Response, *
 
 
 def _parse_listing_xml(body: bytes) -> tuple[list[dict[str, str]], dict[str, str]]:
-    """Return element name → text for each entry, and for the elements outside the entries."""
+    """Parse the XML of an S3 listing into one dict per object, and a dict of the page's other fields."""
     entries: list[dict[str, str]] = []
     fields = page_fields = dict[str, str]()
     texts: list[str] = []

@@ -1,4 +1,4 @@
-"""Open a bucket from the settings, without a network call and without a write guard."""
+"""Create S3 bucket clients from the settings. These clients do not check who owns the bucket before they write."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tiering.stores.ports import Bucket
 
 
 def open_unguarded_bucket(settings: Settings | RecoverySettings, name: str) -> Bucket:
-    """Open a bucket at the lake's endpoint."""
+    """Return a client for a bucket on the main S3 server, without the ownership check before writes."""
     return S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
 
 
 def open_region_bucket(region: RegionSettings, name: str, timeout_seconds: int = TIMEOUT_SECONDS) -> Bucket:
-    """Open a bucket of a region."""
+    """Return a client for the named bucket on a region's S3 server."""
     keys = region.s3_access_key, region.s3_secret_key, region.s3_region
     return S3Objects(region.s3_url or "", name, *keys, timeout_seconds=timeout_seconds, owner=region.s3_owner)

@@ -14,16 +14,16 @@ UNKNOWN_OWNER = "the bucket has a default name and an unknown owner, so it may b
 
 
 def require_own_bucket(bucket: Bucket, setting: str, *, is_named: bool) -> str:
-    """Check that a bucket exists and may receive data; return a warning if its owner could not be checked.
+    """Check that a bucket in another region exists and belongs to us. Return a warning if its owner cannot be checked.
 
     Args:
-        bucket: the bucket.
-        setting: the setting that holds its name, such as `lake_bucket`.
-        is_named: the region's file has that setting. Otherwise the bucket has the default name.
+        bucket: The bucket to check.
+        setting: The setting that holds the bucket's name, such as `lake_bucket`.
+        is_named: Whether the region's settings file sets the name. Otherwise the bucket has the default name.
 
     Raises:
-        NotFound: the region has no such bucket, or it may be another account's.
-        TieringError: the store is unreachable, or refuses the request.
+        NotFound: The region has no such bucket, or the bucket may belong to another account.
+        TieringError: The S3 server is unreachable, or refuses the request.
     """
     on_aws = is_aws(bucket.endpoint_url)
     owner = "TIERING_BACKUP_S3_OWNER" if setting == "backup_bucket" else "TIERING_S3_OWNER"
@@ -51,7 +51,10 @@ def require_own_bucket(bucket: Bucket, setting: str, *, is_named: bool) -> str:
 
 
 def refusal_reason(is_own: bool | None, *, is_named: bool, on_aws: bool) -> str | None:
-    """Return why a bucket must not be used, given the result of `Bucket.is_in_account`; None if it may."""
+    """Return why a bucket must not be used because it may belong to another account, or None if it may be used.
+
+    `is_own` says whether the bucket is in our account, and is None if that is unknown.
+    """
     if is_own is False:
         return "the account of the region's credentials has no such bucket"
     return UNKNOWN_OWNER if is_own is None and on_aws and not is_named else None

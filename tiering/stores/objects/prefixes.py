@@ -1,6 +1,6 @@
-"""Let a botocore client take `bucket/prefix` wherever it takes a bucket, so that no request can forget the prefix.
+"""Let a botocore client accept `bucket/prefix` as a bucket name, and apply the prefix to every request.
 
-Keys in requests and responses are relative to the prefix. The markers between pages stay absolute.
+Object keys in requests and responses are relative to the prefix. Pagination markers still include the prefix.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from tiering.stores.objects.client import TEMPORARY
 from tiering.stores.ports import Bucket
 
 EngineRead = Callable[[Bucket, str], str]
-"""Reads a key as a query would, and returns its SHA-256."""
+"""A function that reads an S3 object through the query engine (DuckDB), and returns the object's SHA-256."""
 
 _PREFIX = f"{TEMPORARY}probe-"
 _DATA = b"Tiering tests this bucket. This object may be deleted.\n"
@@ -104,7 +104,7 @@ def _create(bucket: Bucket, key: str, data: bytes) -> bool:
 
 @contextmanager
 def _capability(bucket: Bucket, name: str, hint: str = _HINT) -> Iterator[None]:
-    """Report a request that the store does not understand as a missing capability."""
+    """Convert an error from an unsupported S3 request into an `Unsupported` error that names the missing feature."""
     try:
         yield
     except errors.PermanentError as exc:

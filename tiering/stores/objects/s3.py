@@ -38,10 +38,10 @@ from tiering.stores.objects.listing import STATS
 from tiering.stores.ports import Bucket, ObjectStat, ObjectStore, RestoreState
 
 WHOLE_BYTES_MAX = 64 << 20
-"""Larger objects use a multipart upload.
+"""The largest object that is uploaded with a single PUT. Larger objects use a multipart upload.
 
-The limit is high because If-None-Match on a PUT is atomic on every server, while SeaweedFS 4.48 checks it on
-CompleteMultipartUpload without a lock: three of four concurrent writers succeeded.
+The limit is high because If-None-Match on a PUT is atomic on every server. SeaweedFS 4.48 does not check it atomically
+for multipart uploads: in a test, three of four concurrent writers succeeded.
 """
 
 PART_BYTES = 8 << 20
@@ -52,11 +52,11 @@ _READ_ATTEMPTS = 3
 
 _IF_ABSENT = {"IfNoneMatch": "*"}
 _MIRRORED = "tiering-mirrored"
-"""Metadata key that marks objects written by `copy_to`. Only these may be deleted when deletions are mirrored."""
+"""The S3 metadata key that marks objects copied from another region. Only such objects are deleted by replication."""
 
 _LOCK_HEADERS = ("ObjectLockMode", "ObjectLockRetainUntilDate", "ObjectLockLegalHoldStatus")
 _LOCK_MARGIN = timedelta(minutes=1)
-"""A lock that expires this soon is not copied: the target might reject it as past by its own clock."""
+"""An Object Lock that expires within this time is not copied, because the target server might consider it past."""
 
 _METADATA = "Metadata."
 """The prefix of user metadata among an object's attributes."""
@@ -103,13 +103,13 @@ class S3Objects(ClassedBucket):
         locked_until: datetime | None = None,
         storage_class: str | None = None,
     ) -> None:
-        """Upload a new object, without overwriting an existing key.
+        """Upload a new S3 object, and fail if the key already exists.
 
-        `locked_until` requires a bucket with Object Lock enabled. `storage_class` is ignored if the store does not
+        `locked_until` requires a bucket with Object Lock enabled. `storage_class` is ignored if the server does not
         support that class.
 
-        Without `has_create_only`, two concurrent writers may both succeed. That is harmless if the key is random or
-        names its content. Any other caller must check for the capability.
+        If `has_create_only` is false, two concurrent writers may both succeed. That is harmless if the key is random or
+        derived from the content. All other callers must check `has_create_only` first.
         """
         lock: dict[str, Any] = {}
         if locked_until:
@@ -149,9 +149,9 @@ class S3Objects(ClassedBucket):
         return size
 
     def copy_from(self, source: ObjectStore, key: str) -> int:
-        """Copy an object into this bucket from a store without headers or locks, and return the object's size.
+        """Copy an object into this bucket from a source without headers or locks, such as a directory. Return its size.
 
-        As with `copy_to`, the copy is marked as mirrored.
+        The copy is marked as a replica, as with `copy_to`.
         """
         stat = source.stat(key)
         with source.open(key) as file:
@@ -161,7 +161,8 @@ class S3Objects(ClassedBucket):
         return stat.size
 
     def read_attributes(self, key: str, version_id: str = "") -> dict[str, str]:
-        """Return what a backup keeps of a version besides its bytes: headers, metadata, storage class and lock.
+        """Return the headers, user metadata, storage class and lock of an S3 object version, so that a backup can save
+        them.
 
         Raises:
             NotFound: no such version.
@@ -173,21 +174,22 @@ class S3Objects(ClassedBucket):
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None, *,
         may_lock: bool, over: bool = False,
     ) -> None:  # fmt: skip
-        """Upload an object like `put_new`, restoring the attributes that `read_attributes` returned.
+        """Upload an S3 object together with the headers, metadata, storage class and lock that were saved from its
+        original.
 
-        The storage class is ignored if the store does not support it.
+        The storage class is ignored if the server does not support it.
 
         Args:
-            key: as for `put_new`.
-            file: as for `put_new`.
-            size: as for `put_new`.
-            sha256: as for `put_new`.
-            attributes: None if they were not recorded.
-            may_lock: the bucket has Object Lock. Otherwise the object is written without its lock.
-            over: add a new version on top of a damaged object.
+            key: The object's key.
+            file: The object's content.
+            size: The content's size in bytes.
+            sha256: The content's hash, in hex.
+            attributes: The result of `read_attributes` for the original, or None if it was not saved.
+            may_lock: Whether the bucket supports Object Lock. If not, the object is written without its lock.
+            over: Whether to add a new version on top of an existing, damaged object.
 
         Raises:
-            PermanentError: `over` is set and the bucket is unversioned, so data would be lost.
+            PermanentError: `over` is set but the bucket is not versioned, so data would be lost.
         """
         if over and not self.is_versioned():
             hint = "Restore into an empty bucket, or enable versioning."
@@ -235,7 +237,9 @@ class S3Objects(ClassedBucket):
             self._client.put_object_retention(Bucket=self.bucket, Key=key, Retention=retention)
 
     def is_mirrored(self, key: str) -> bool:
-        """Return whether an object was written by `copy_to`; NotFound if it does not exist."""
+        """Return whether an S3 object is a replica that Tiering copied here. Raise NotFound if the object does not
+        exist.
+        """
         return _MIRRORED in self._head(key)["Metadata"]
 
     def digest(self, key: str) -> str:
@@ -269,7 +273,9 @@ class S3Objects(ClassedBucket):
         return cast(BinaryIO, io.BufferedReader(reader, _READ_AHEAD_BYTES))
 
     def read_range(self, key: str, begin: int, end: int) -> bytes:
-        """Read `[begin, end)`, which must lie within the object."""
+        """Read the bytes from offset `begin` up to, but not including, `end`. The range must lie within the S3
+        object.
+        """
         reader = _RangedReader(self, key, end)
         reader.seek(begin)
         return reader.readall()
@@ -348,7 +354,9 @@ class S3Objects(ClassedBucket):
 
     @contextmanager
     def _map_read_errors(self, operation: str, key: str) -> Iterator[None]:
-        """Map exceptions, adding the restore status to the error for an archived object."""
+        """Translate S3 read errors into Tiering's errors. For an archived object, say whether a restore has been
+        requested.
+        """
         try:
             with map_errors(operation, self.location(key)):
                 yield
@@ -374,7 +382,7 @@ class S3Objects(ClassedBucket):
     def _put_parts(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: dict[str, Any], condition: dict[str, str]
     ) -> None:
-        """Upload parts in parallel. The write-once condition is on the completion, which makes the object visible."""
+        """Upload a large file as a parallel multipart upload. `condition` is checked when the upload is completed."""
         address = {"Bucket": self.bucket, "Key": key}
         options = {"ChecksumAlgorithm": "SHA256"} if self.endpoint.checksum == "sha256" else {}
         if self.endpoint.has_own_header:  # OSS and COS want it at both ends
@@ -452,7 +460,7 @@ class S3Objects(ClassedBucket):
 
 
 class _RangedReader(io.RawIOBase):
-    """An object as a raw file: each `readinto` is one ranged GET."""
+    """A read-only, seekable file over an S3 object. Each read sends a GET request for a byte range."""
 
     def __init__(self, objects: S3Objects, key: str, size: int) -> None:
         super().__init__()

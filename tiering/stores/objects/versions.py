@@ -45,7 +45,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
         return bool(self._versioning_status())
 
     def has_create_only(self) -> bool:
-        """Return whether the store itself refuses a write to an existing key, so that one of two writers wins."""
+        """Return whether the S3 server can atomically refuse a write to a key that already exists."""
         # OSS and COS ignore their create-only header in a versioned bucket.
         if self.endpoint.has_own_header:
             return not self.is_versioned()
@@ -104,10 +104,12 @@ class VersionedBucket(S3Bucket, ObjectStore):
         return lock_expiry(self._head_with_lock(key, version_id))
 
     def _head_with_lock(self, key: str, version_id: str = "") -> Any:
-        """Send a HEAD request and ensure that it would show a lock: without permission, S3 omits locks silently.
+        """Send a HEAD request for an object, after checking that the credentials may see Object Lock information.
+
+        Without that permission, S3 silently omits the lock from the response.
 
         Raises:
-            AccessDenied: no permission to read locks.
+            AccessDenied: The credentials may not read locks.
         """
         head = self._head(key, version_id)
         if self not in _lock_readers and self._may_have_locks():
@@ -133,7 +135,10 @@ class VersionedBucket(S3Bucket, ObjectStore):
                     raise
 
     def _may_have_locks(self) -> bool:
-        """Return whether the bucket uses Object Lock. A role that writes locked objects is allowed to query this."""
+        """Return whether the bucket has Object Lock enabled, or False if the credentials may not ask.
+
+        A role that writes locked objects always has the permission to ask.
+        """
         try:
             return self.is_lockable()
         except AccessDenied:
@@ -156,7 +161,9 @@ class VersionedBucket(S3Bucket, ObjectStore):
             raise self._refusal_error("delete", *refusals[0])
 
     def _find_versions(self, keys: list[str]) -> list[tuple[str, str]]:
-        """List the keys' version ids, with one listing for many keys if their common prefix has few other objects."""
+        """List (key, version ID) for all versions of these keys. Keys in the same folder share one listing where
+        possible.
+        """
         wanted = set(keys)
         if len(wanted) < _SHARED_LISTING_KEYS_MIN:
             return [(key, version.version_id) for key in keys for version in self.versions_of(key)]
@@ -239,7 +246,10 @@ class VersionedBucket(S3Bucket, ObjectStore):
                 yield entry["Key"], entry.get("VersionId", "")
 
     def _refusal_error(self, operation: str, key: str, version_id: str) -> ObjectLocked | AccessDenied:
-        """Distinguish a lock from missing permissions; the server returns AccessDenied for both."""
+        """Return the error for a refused deletion: ObjectLocked if the object is locked, and otherwise AccessDenied.
+
+        The object has to be inspected, because S3 answers AccessDenied in both cases.
+        """
         head = self._head_with_lock(key, version_id)
         until = lock_expiry(head)
         subject = self.location(key)

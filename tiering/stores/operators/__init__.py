@@ -1,1 +1,1 @@
-"""Kubernetes operators and AWS services that manage database servers. `port.py` has their interfaces."""
+"""Control database servers through Kubernetes operators and AWS services. `port.py` defines the interfaces."""

@@ -1,6 +1,8 @@
-"""An Aurora PostgreSQL cluster as a `PostgresOperator`; across regions, a member of an Aurora Global Database.
+"""Promote, resize and block writes to an Amazon Aurora PostgreSQL cluster, through the RDS API.
 
-Not tried on the real service.
+For failover between regions, the cluster must be in an Aurora Global Database. This code has not been tested against
+the real service.
+
 Source: the API reference of Amazon RDS, and "Using switchover or failover in Amazon Aurora Global Database".
 """
 
@@ -44,7 +46,9 @@ class Aurora(PostgresOperator):
         self._cloudwatch = AwsService("cloudwatch", name)
 
     def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
-        """Return why the cluster cannot be promoted, or could not be fenced afterwards."""
+        """Return why the Aurora cluster cannot be promoted, or could not later be made read-only. Return None if it
+        can.
+        """
         try:
             self._own_parameter_group()
             database = self._global_database()
@@ -107,9 +111,9 @@ class Aurora(PostgresOperator):
         return any(tag["Key"] == FENCE_TAG for tag in self._describe_cluster().get("TagList", ()))
 
     def set_fenced(self, is_fenced: bool) -> None:
-        """Make the cluster read-only (fence it), or writable again.
+        """Make the Aurora cluster read-only (fence it), or writable again.
 
-        `FENCE_TAG` is added first and removed last, so an interruption is harmless.
+        A tag marks the change as Tiering's. The tag is added first and removed last, so an interruption is harmless.
         """
         group = {"DBClusterParameterGroupName": self._own_parameter_group()}
         setting = _READ_ONLY | {"ParameterValue": str(int(is_fenced))}
@@ -131,7 +135,7 @@ class Aurora(PostgresOperator):
         self._rds.call("remove_tags_from_resource", ResourceName=self._name.text, TagKeys=[FENCE_TAG])
 
     def node_count(self) -> int:
-        """Count the readers."""
+        """Return the number of reader instances in the Aurora cluster."""
         return len(self._readers())
 
     @override
@@ -140,10 +144,10 @@ class Aurora(PostgresOperator):
         return "; ".join(f"{name} is {state}" for name, state in states.items() if state not in _SERVING_STATES)
 
     def resize(self, nodes: int) -> None:
-        """Add or delete readers.
+        """Add or delete Aurora reader instances until there are `nodes` of them.
 
         Raises:
-            HeldError: readers that were created elsewhere would have to be deleted; none is.
+            HeldError: Readers that Tiering did not create would have to be deleted. Nothing is deleted in that case.
         """
         readers = self._readers()
         if nodes > len(readers):
@@ -224,7 +228,10 @@ class Aurora(PostgresOperator):
         return {instance["DBInstanceIdentifier"]: instance for instance in response["DBInstances"]}
 
     def _own_parameter_group(self) -> str:
-        """Return the cluster's parameter group. A shared one is refused, because it would fence other clusters too."""
+        """Return the name of the Aurora cluster's parameter group.
+
+        Raise Unsupported if the group is shared, because making it read-only would block writes on other clusters too.
+        """
         group = str(self._describe_cluster()["DBClusterParameterGroup"])
         clusters = self._rds.call("describe_db_clusters")["DBClusters"]
         if group.startswith("default.") or sum(cluster["DBClusterParameterGroup"] == group for cluster in clusters) > 1:

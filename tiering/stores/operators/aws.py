@@ -39,7 +39,7 @@ class AwsRequest:
 
 
 class AwsService:
-    """The client of one service for one resource."""
+    """A client that calls one AWS service, such as RDS, on behalf of one resource, such as a cluster."""
 
     def __init__(self, service: str, name: OperatorName) -> None:
         self._service = service
@@ -88,7 +88,9 @@ class AwsService:
             time.sleep(POLL_SECONDS)
 
     def wait(self, pending_reason: Callable[[], str], seconds: float = STALL_SECONDS) -> None:
-        """Poll until `pending_reason` returns no reason. Raises StoreUnavailable if the reason stops changing."""
+        """Poll until `pending_reason` returns an empty string. Raise StoreUnavailable if it stays the same for
+        `seconds`.
+        """
         last_reason = ""
         changed_at = time.monotonic()
         while reason := pending_reason():

@@ -1,6 +1,8 @@
-"""A CloudNativePG `Cluster` as a `PostgresOperator`.
+"""Promote, resize and block writes to a PostgreSQL cluster that the CloudNativePG Kubernetes operator manages.
 
-CloudNativePG's own fencing shuts the servers down. Ours keeps them readable, to verify that a replica has caught up.
+CloudNativePG's own fencing shuts the servers down. Tiering makes them read-only instead, so that it can verify that a
+replica has caught up.
+
 Source: docs/src/replica_cluster.md and api/v1/cluster_types.go of https://github.com/cloudnative-pg/cloudnative-pg.
 """
 

@@ -1,7 +1,9 @@
-"""An ElastiCache replication group as a `Resizer`, and as a `Promoter` if it is part of a Global Datastore.
+"""Resize an Amazon ElastiCache replication group, and promote it if it is part of a Global Datastore.
 
-Not tried on the real service.
-Source: the API reference of Amazon ElastiCache. Its own auto scaling only supports targets of 35 to 70%.
+Tiering resizes the group itself, because ElastiCache's auto scaling only supports targets of 35 to 70%. This code has
+not been tested against the real service.
+
+Source: the API reference of Amazon ElastiCache.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ class ElastiCache(Resizer, Promoter):
         self._service = AwsService("elasticache", name)
 
     def is_secondary(self) -> bool:
-        """Return whether it is a secondary of a Global Datastore. Its nodes still report themselves as masters."""
+        """Return whether the group is a secondary in a Global Datastore. Such a group's nodes still claim to be
+        masters.
+        """
         return _is_secondary(self._describe_group())
 
     @override

@@ -1,4 +1,4 @@
-"""Read and patch a Kubernetes custom resource with the official client (the extra `operators`)."""
+"""Read and patch a Kubernetes custom resource. This needs the Kubernetes client from the Python extra `operators`."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ _REFUSALS: dict[int, tuple[type[errors.TieringError], str]] = {
 
 
 class CustomResource:
-    """A custom resource, identified by its name and `group/version/plural`.
+    """A client for one Kubernetes custom resource, identified by its name and its `group/version/plural`.
 
-    Without a context, the in-cluster configuration is used. kubectl's current context never is: it may be any cluster.
+    If the name specifies no context, the in-cluster configuration is used. The current context of kubectl is never
+    used, because it could point to any cluster.
     """
 
     def __init__(self, name: OperatorName, kind: str) -> None:

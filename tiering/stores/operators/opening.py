@@ -1,4 +1,7 @@
-"""Open the operator that a setting names. The Kubernetes client is imported only when it is needed."""
+"""Create the client for the Kubernetes operator or AWS service that a setting names.
+
+The Kubernetes library is imported only when it is needed.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from tiering.stores.operators.port import PostgresOperator, Resizer
 
 
 def open_postgres_operator(text: str) -> PostgresOperator:
-    """Open Aurora or CloudNativePG."""
+    """Return a client for the Aurora or CloudNativePG cluster that the setting `text` names."""
     name = parse_operator(text)
     if name.kind is OperatorKind.AURORA:
         return Aurora(name)
@@ -23,7 +26,7 @@ def open_postgres_operator(text: str) -> PostgresOperator:
 
 
 def open_redis_operator(text: str) -> Resizer:
-    """Open ElastiCache or Opstree's operator."""
+    """Return a client for the Redis cluster that the setting `text` names, on ElastiCache or Opstree's operator."""
     name = parse_operator(text)
     if name.kind is OperatorKind.ELASTICACHE:
         return ElastiCache(name)

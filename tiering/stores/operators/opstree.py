@@ -1,6 +1,7 @@
-"""A `RedisCluster` of Opstree's operator as a `Resizer`. Not tried with the real operator.
+"""Resize a Redis cluster that Opstree's Kubernetes operator manages. This has not been tested with the real operator.
 
-The operator deletes a master's pod even if moving its slots failed or was skipped, so only a person may scale in.
+The autoscaler never removes nodes, because the operator deletes a master's pod even if its slots were not moved.
+
 Source: api/rediscluster/v1beta2 of https://github.com/OT-CONTAINER-KIT/redis-operator.
 """
 
@@ -55,5 +56,7 @@ class OpstreeRedis(Resizer):
 
 
 def _count_pods(spec: Mapping[str, Any], role: str) -> int:
-    """Count the pods of a role; its own `replicas` overrides `clusterSize`."""
+    """Return the desired number of master or replica pods: the role's `replicas` if set, and otherwise
+    `clusterSize`.
+    """
     return int(spec.get(role, {}).get("replicas", spec["clusterSize"]))

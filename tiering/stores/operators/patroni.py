@@ -21,7 +21,7 @@ TIMEOUT_SECONDS = 10.0
 
 
 class Patroni(Promoter):
-    """The REST API of any member of a cluster: http(s)://user:password@host:8008.
+    """A client for Patroni's REST API on any member of a cluster, with a URL like http(s)://user:password@host:8008.
 
     Source: https://patroni.readthedocs.io/en/latest/standby_cluster.html and rest_api.html.
     """
@@ -79,6 +79,6 @@ class Patroni(Promoter):
 
 
 def open_patroni(settings: Settings | RegionSettings, source: str) -> Patroni | None:
-    """Open the Patroni of a PostgreSQL server; None if the settings name none."""
+    """Return a Patroni client for the "hot" or "warm" PostgreSQL server, or None if no Patroni URL is configured."""
     url = settings.warm_patroni_url if source == "warm" else settings.hot_patroni_url
     return Patroni(url, f"postgresql/{source}") if url else None

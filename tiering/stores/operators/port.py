@@ -19,7 +19,7 @@ class NotPromoted(errors.HeldError):
 
 @contextmanager
 def not_promoted_on(*families: type[errors.TieringError]) -> Iterator[None]:
-    """Raise NotPromoted in place of these errors."""
+    """Re-raise errors of the given types as NotPromoted, to signal that the promotion certainly did not happen."""
     try:
         yield
     except families as exc:
@@ -27,12 +27,13 @@ def not_promoted_on(*families: type[errors.TieringError]) -> Iterator[None]:
 
 
 class Promoter(Protocol):
-    """Promotes a region's replica.
+    """The interface for promoting a region's database replica to primary, through the service that manages it.
 
     Attributes:
-        streams_log: the replica is a PostgreSQL standby whose replay position can be queried. Otherwise the service has
-            its own replication, and a planned promotion waits for it.
-        restarts: it restarts a promoted server, to change `archive_mode` from `always`.
+        streams_log: Whether the replica is an ordinary PostgreSQL standby whose WAL replay position can be queried.
+            Otherwise the service uses its own replication, and waits for that during a planned promotion.
+        restarts: Whether the service restarts the server after a promotion, in order to change `archive_mode` from
+            `always`.
     """
 
     streams_log: bool
@@ -42,14 +43,16 @@ class Promoter(Protocol):
         """Return why the replica cannot be promoted; None if it can."""
 
     def promote(self, *, is_planned: bool = False) -> None:
-        """Promote the replica; idempotent. `is_planned`: the old primary is up."""
+        """Promote the replica to primary. `is_planned` means that the old primary is still up. Repeating the call is
+        safe.
+        """
 
 
 class Resizer(Protocol):
-    """Maintains a number of nodes: Redis masters or PostgreSQL replicas.
+    """The interface for changing the number of Redis masters or PostgreSQL replicas in a managed cluster.
 
     Attributes:
-        may_scale_in: the autoscaler may remove nodes. Otherwise only a person may.
+        may_scale_in: Whether the autoscaler may remove nodes. Otherwise only a person may remove them.
     """
 
     may_scale_in: bool = False
@@ -65,16 +68,16 @@ class Resizer(Protocol):
 
 
 class PostgresOperator(Promoter, Resizer, Protocol):
-    """Manages a PostgreSQL cluster and owns its configuration."""
+    """The interface to a service that manages a PostgreSQL cluster, such as Aurora or CloudNativePG."""
 
     def fencing_obstacle(self) -> str | None:
-        """Return why `set_fenced` would be refused; None if no reason is known."""
+        """Return why Tiering would be unable to make the cluster read-only, or None if no reason is known."""
 
     def is_fenced(self) -> bool:
         """Return whether Tiering, and not an administrator, has made the cluster read-only."""
 
     def set_fenced(self, is_fenced: bool) -> None:
-        """Request `default_transaction_read_only` on all its servers, or remove that setting."""
+        """Make all of the cluster's servers read-only through `default_transaction_read_only`, or writable again."""
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
         """Return the CPU utilization of each replica, or of the primary if there are no replicas."""

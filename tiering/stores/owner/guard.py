@@ -1,9 +1,8 @@
-"""Check, before every write to a bucket or to MongoDB, that the configured database owns that store.
+"""Check, before every write to a bucket or to MongoDB, that it belongs to the configured PostgreSQL database.
 
-Ownership is recorded in a claim, a small record that is kept in the ledger and in each store.
-
-The adapters call it themselves, through the `WriteGuard` that they were opened with, so no caller can forget it. The
-check also makes an installation's first claim, and writes it to the stores that lack it.
+Ownership is recorded in a claim, a small record that is kept in PostgreSQL, in each bucket and in MongoDB. The storage
+clients run the check themselves, through their `WriteGuard`, so no caller can forget it. The check also creates a new
+installation's first claim, and writes the claim wherever it is missing.
 """
 
 from __future__ import annotations
@@ -47,12 +46,13 @@ _ATTEMPTS = 5
 
 @dataclass(frozen=True, slots=True)
 class OwnerSurvey:
-    """The claims of the database and the reachable stores, and whether the database may write.
+    """The ownership records (claims) found in PostgreSQL, the buckets and MongoDB, and whether this database may write.
 
     Attributes:
-        claim: this database's claim, which a copy has too.
-        recovered_from: the claim that it may replace unconfirmed, because `recover` or `rebuild` restored it.
-        rival: set instead of `recovered_from` if that claim's database still answers. An operator must then decide.
+        claim: The claim that this database holds. A copy of the owner database holds the claim too.
+        recovered_from: The claim that this database may replace without confirmation, because `tiering recover` or
+            `tiering rebuild` restored the database.
+        rival: Set instead of `recovered_from` if the original database is still running. An operator must then decide.
     """
 
     ledger: LedgerFacts
@@ -64,7 +64,7 @@ class OwnerSurvey:
 
 
 class Ownership:
-    """Reads, checks and writes the ownership claims in an installation's ledger and stores.
+    """Reads, checks and writes the records (claims) that say which PostgreSQL database owns the buckets and MongoDB.
 
     Thread-safe. Creating an instance makes no network call.
     """
@@ -78,9 +78,9 @@ class Ownership:
         self._installation_id = ""
 
     def survey(self, names: Collection[str], needs: Collection[str] = ()) -> OwnerSurvey:
-        """Read the ownership claims of the database and the stores in `names`, and decide whether it may write.
+        """Read who owns the named buckets and MongoDB databases, and decide whether this PostgreSQL database may write.
 
-        Nothing is changed. Only the stores in `needs` must be reachable.
+        Nothing is changed. Only those named in `needs` must be reachable.
         """
         facts = ledger.read_facts(self.warm, self.hot)
         is_recovered = facts.claim and facts.database.recovery_id not in ("", facts.claim.database.recovery_id)
@@ -114,11 +114,12 @@ class Ownership:
         return OwnerSurvey(facts, stores, claim, refusal, rival=source)
 
     def require(self, operation: str, names: Collection[str] = (), needs: Collection[str] = ()) -> OwnerSurvey:
-        """Refuse an operation unless this database owns the named stores, and claim those that have no owner yet.
+        """Refuse an operation unless this database owns the named buckets and MongoDB databases. Claim any unowned
+        ones.
 
         Raises:
-            NotOwner: the database is a copy, has been replaced, or a store belongs to another installation.
-            TieringError: the database, or a store in `needs`, cannot be read or written.
+            NotOwner: This database is a copy or has been replaced, or the storage belongs to another installation.
+            TieringError: This database, or a storage system named in `needs`, cannot be read or written.
         """
         # Each claim is written by compare-and-set. After a lost race or a take-over, the claims are read again.
         for _ in range(_ATTEMPTS):
@@ -139,13 +140,16 @@ class Ownership:
         )
 
     def installation_id(self) -> str:
-        """Return the installation's ID; empty while the ledger has none."""
+        """Return the unique ID of this Tiering installation, or an empty string if none has been recorded yet."""
         if not self._installation_id and (claim := ledger.read_facts(self.warm, self.hot).claim):
             self._installation_id = claim.installation_id
         return self._installation_id
 
     def guard(self, name: str, *, needs_bucket: bool = False) -> WriteGuard:
-        """Return the guard for a store's adapter. With `needs_bucket`, it raises NotFound for a missing bucket."""
+        """Return the ownership check that the client of the named bucket or MongoDB database runs before each write.
+
+        With `needs_bucket`, the check raises NotFound if the bucket does not exist.
+        """
         # If both tiers are in one MongoDB database, it has a single claim, under the hot tier's name.
         is_one_mongo = name == plan.WARM_MONGO and name not in self.holders
         check = _StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name, needs_bucket=needs_bucket)
@@ -160,10 +164,12 @@ class Ownership:
         *,
         is_ended: bool = False,
     ) -> bool:
-        """Write a claim with a higher epoch, which blocks the writes of every other database.
+        """Make this database the owner by writing a newer ownership record (claim), which blocks other databases'
+        writes.
 
-        Return False if another process wrote its claim first. The write to the first store decides such a race. If this
-        process is killed after that write, or a store is unreachable, `require` later writes the remaining claims.
+        Return False if another process wrote its claim first. The write to the first bucket decides such a race. If
+        this process is killed after that write, or a system is unreachable, `require` writes the remaining claims
+        later.
         """
         claims = plan.list_claims(survey.ledger, survey.stores)
         epoch = 1 + max((claim.epoch for claim in claims), default=0)
@@ -194,9 +200,10 @@ class Ownership:
         ledger.record_claim(self.warm, replace(claim, database=original), facts.claim)
 
     def shares_a_store(self, claim: OwnerClaim) -> bool:
-        """Return whether the claim's database uses any of the very same stores that are configured here.
+        """Return whether the database in an ownership record uses any bucket or MongoDB database that is configured
+        here.
 
-        A configured store that is only a copy of one of that database's stores does not count.
+        The addresses must match, so a copy of a bucket does not count.
         """
         return any(plan.store_label(name, holder.location) in claim.locations for name, holder in self.holders.items())
 
@@ -213,9 +220,10 @@ class Ownership:
     def _record_claim(
         self, operation: str, survey: OwnerSurvey, names: Collection[str], needs: Collection[str]
     ) -> bool:
-        """Write the current claim to the ledger, the lake and the named stores, wherever it is missing or outdated.
+        """Write the current ownership record (claim) wherever it is missing or outdated.
 
-        Return False if another process changed a claim meanwhile.
+        This covers PostgreSQL, the cold tier's bucket and the storage systems in `names`. Return False if another
+        process changed a claim in the meantime.
         """
         facts = survey.ledger
         claim = survey.claim
@@ -265,7 +273,7 @@ class Ownership:
 
 
 def _is_owner_alive(claim: OwnerClaim, facts: LedgerFacts) -> bool:
-    """Return whether a server is listening at an address of the claim's database.
+    """Return whether a server is still listening at an address of the database that an ownership record names.
 
     Return False if this database now uses one of those addresses itself.
     """
@@ -274,7 +282,10 @@ def _is_owner_alive(claim: OwnerClaim, facts: LedgerFacts) -> bool:
 
 
 class WriteGuard:
-    """A callable that checks ownership before each write to one store, reusing a recent success. Thread-safe."""
+    """A thread-safe callable that checks, before a write to a bucket or MongoDB, that this database owns it.
+
+    A successful check is reused for a few seconds.
+    """
 
     def __init__(self, check: Callable[[], object], fence: WriteFence | None = None) -> None:
         self._check = check
@@ -283,7 +294,9 @@ class WriteGuard:
         self._lock = threading.Lock()
 
     def __call__(self, is_deletion: bool) -> None:
-        """Raise NotOwner, or the fence's StoreUnavailable, unless the write may go ahead."""
+        """Raise NotOwner if this database is not the owner, or StoreUnavailable if a running operation has lost a
+        lock.
+        """
         with self._lock:
             if time.monotonic() - self._passed_at > (DELETE_SECONDS if is_deletion else WRITE_SECONDS):
                 self._check()
@@ -292,10 +305,11 @@ class WriteGuard:
 
 
 class _StoreCheck:
-    """Checks that a process may write to one store.
+    """Checks that the configured PostgreSQL database owns one bucket or MongoDB database.
 
-    Heartbeats, backups and mirrors must go on while PostgreSQL is down. So the database is asked only if the store's
-    claim has changed since the last check. If it does not answer, the configured address must be the one in the claim.
+    Heartbeats, backups and replication must continue while PostgreSQL is down. PostgreSQL is therefore only asked if
+    the ownership record has changed since the last check. If PostgreSQL does not answer, its configured address must
+    match the address in the record.
     """
 
     def __init__(self, ownership: Ownership, name: str, *, needs_bucket: bool = False) -> None:
@@ -305,7 +319,7 @@ class _StoreCheck:
         self._passed_token: str | None = None
 
     def __call__(self) -> OwnerClaim | None:
-        """Return the claim in force; NotOwner if it is not this database's."""
+        """Return the current ownership record. Raise NotOwner if another PostgreSQL database is the owner."""
         ownership = self._ownership
         name = self._name
         # The store is not configured, so the write will fail with an error of its own.
@@ -340,7 +354,10 @@ def _claim_token(claim: OwnerClaim | None) -> str:
 
 @contextmanager
 def open_ownership(settings: Settings) -> Iterator[Ownership]:
-    """Yield an `Ownership` without opening the other stores. The ledger may be of any version and is not migrated."""
+    """Yield an object for checking which database owns the buckets, without migrating Tiering's metadata tables.
+
+    The tables may be of any version. Tiering's other storage clients are not opened.
+    """
     with ExitStack() as exit_stack:
         ownership = _create_ownership(settings, exit_stack)
         with closing(ownership.warm), closing(ownership.hot):
@@ -355,9 +372,9 @@ def _create_ownership(settings: Settings, exit_stack: ExitStack) -> Ownership:
 
 
 def standalone_guard(settings: Settings, name: str, mirror: Bucket | None = None) -> WriteGuard:
-    """Return the guard of a bucket that is opened without the other stores. It keeps no connection open.
+    """Return the ownership check for a bucket that is opened by itself. The check keeps no connection open.
 
-    A `mirror` of the bucket must not belong to another installation.
+    If `mirror` is given, the check also makes sure that this replica bucket does not belong to another installation.
     """
     exit_stack = ExitStack()
     ownership = _create_ownership(settings, exit_stack)
@@ -374,10 +391,10 @@ def standalone_guard(settings: Settings, name: str, mirror: Bucket | None = None
 
 
 def recovery_kit_guard(kit: RecoverySettings) -> WriteGuard:
-    """Return the backup location's write guard for drills and restores, which may have only the recovery kit.
+    """Return the ownership check for writes to the backup location during restores and disaster recovery tests.
 
-    The guard refuses a write only if full settings exist for the same location, and the database in those settings
-    reports that it is not the owner.
+    These may run with only the backup key and location (the recovery kit). The check therefore only refuses a write if
+    full settings exist for the same location, and the database in those settings is not the owner.
     """
 
     @cache

@@ -37,40 +37,41 @@ COLLECTION = "tiering_marks"
 DOCUMENT_ID = "owner"
 
 WAIT_SECONDS = 5
-"""How long to wait for a store that the caller can do without."""
+"""How many seconds to wait for the ownership record of a bucket or MongoDB database that is not strictly needed."""
 
 _KEY = re.compile(re.escape(PREFIX) + r"(\d{10})\.json")
 _BYTES_MAX = 1 << 20
 _LOCK_PREFIX = f"{TEMPORARY}claim-"
 _LOCK_TTL = timedelta(minutes=5)
-"""The age at which a lock on claims expires. It is longer than the locked requests can take, with retries."""
+"""The age at which a lock on a bucket's ownership records expires. It exceeds the longest write, including retries."""
 _NESTED_KEYS_MAX = 10_000
 _HISTORY = {LAKE: ("_marks/0", "compliance/"), VAULT: ("compliance/",)}
-"""The key prefixes, by store, whose objects show that a release without ownership claims has used the store.
+"""The key prefixes whose objects show that a bucket was used by a release that did not yet record its owner.
 
-A new installation would mistake those objects for its own.
-
-Only numbered marks count. `recover` also leaves a declaration there for a database that has never been installed.
+A new installation would mistake those objects for its own. In `_marks/`, only numbered objects count, because `tiering
+recover` also writes a file there for a database that was never installed.
 """
 
 
 class ClaimHolder(Protocol):
-    """The interface for reading and writing the ownership claim of one store."""
+    """The interface for reading and writing the record of which database owns a bucket, directory or MongoDB
+    database.
+    """
 
     @property
     def location(self) -> str:
-        """The store's address, without credentials."""
+        """The address of the bucket, directory or MongoDB database, without credentials."""
 
     def read(self, *, is_needed: bool) -> StoreFacts:
-        """Read the newest claim. A store that is not needed gets a short timeout."""
+        """Read the newest ownership record. Use a short timeout unless `is_needed` is true."""
 
     def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
-        """Store a claim as the successor of the claim in `facts`. Return False if another process wrote one first."""
+        """Replace the ownership record in `facts` with `claim`. Return False if another process replaced it first."""
 
 
 @dataclass(frozen=True, slots=True)
 class BucketClaims:
-    """Stores ownership claims in a bucket or a backup directory, as one numbered object per claim."""
+    """Keeps the records of which database owns a bucket or backup directory (claims), as numbered objects inside it."""
 
     name: str
     objects: BackupObjects
@@ -78,13 +79,13 @@ class BucketClaims:
 
     @property
     def location(self) -> str:
-        """The endpoint and the bucket, or the directory."""
+        """The bucket's address as `endpoint/bucket`, or the path of the backup directory."""
         if isinstance(self.objects, Bucket):
             return f"{self.objects.endpoint.url}/{self.objects.bucket}"
         return str(self.objects.root)
 
     def read(self, *, is_needed: bool) -> StoreFacts:
-        """Read the newest claim, which takes only one listing if it is cached. A missing bucket has no owner."""
+        """Read the bucket's newest ownership record. Parsed records are cached. A missing bucket has no owner."""
         objects = self.objects
         if isinstance(objects, Bucket) and not is_needed:
             objects = objects.with_timeout(WAIT_SECONDS)
@@ -110,7 +111,9 @@ class BucketClaims:
         return StoreFacts(self.name, self.location, claim, number, has_history)
 
     def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
-        """Write the claim as the next numbered object. Of concurrent writers, one succeeds and the others get False."""
+        """Write an ownership record as the next numbered object. Return False if a concurrent writer got there
+        first.
+        """
         data = claim.to_json().encode()
         # The number must exceed the store's own newest one, even if this installation's epoch is lower.
         key = f"{PREFIX}{max(claim.epoch, facts.number + 1):010d}.json"
@@ -138,11 +141,11 @@ class BucketClaims:
 
 @contextmanager
 def _lock_claims(objects: BackupObjects) -> Iterator[None]:
-    """Exclude other writers of claims in a store without create-only writes.
+    """Lock a bucket's ownership records against other writers, if the server has no atomic create-if-absent write.
 
-    A lock in the ledger would not do, because a competing database has its own ledger.
-
-    Each writer adds an object and then lists them, so at least one of two sees the other, and raises CommitConflict.
+    A PostgreSQL lock would not work, because the competing writer uses another database. Instead, each writer adds a
+    lock object and then lists all lock objects. Of two concurrent writers, at least one sees the other and raises
+    CommitConflict.
     """
     if not isinstance(objects, Bucket) or objects.has_create_only():
         yield
@@ -172,10 +175,10 @@ def _lock_claims(objects: BackupObjects) -> Iterator[None]:
 
 
 def find_nested_installation(bucket: Bucket, installation_id: str) -> str | None:
-    """Return the location of another installation whose prefix contains, or lies inside, this unclaimed prefix.
+    """Return the location of another Tiering installation whose S3 prefix contains, or lies inside, this prefix.
 
-    Return None if no such installation is found. Nothing outside the prefix is listed. Claims there are requested by
-    name, which the store may deny.
+    Return None if there is none, or if this prefix already has an owner. Nothing outside the prefix is listed. The
+    ownership records there are requested by name, which the server may deny.
     """
     if any(bucket.list(PREFIX)):
         return None
@@ -206,9 +209,9 @@ def _read_claim(objects: BackupObjects, key: str) -> OwnerClaim:
 
 @dataclass(frozen=True, slots=True)
 class MongoClaims:
-    """Stores a MongoDB database's ownership claim as one document in the collection of the high-water marks.
+    """Keeps the record of which PostgreSQL database owns a MongoDB database, as a document in `tiering_marks`.
 
-    The driver is imported on first use.
+    The pymongo driver is imported on first use.
     """
 
     name: str
@@ -217,11 +220,13 @@ class MongoClaims:
 
     @property
     def location(self) -> str:
-        """The hosts and the database."""
+        """The MongoDB hosts and database name from the URL, without credentials."""
         return self.url.get_secret_value().partition("://")[2].partition("?")[0].rpartition("@")[2]
 
     def read(self, *, is_needed: bool) -> StoreFacts:
-        """Read the ownership claim. Unless `is_needed`, use a short timeout."""
+        """Read the record of which PostgreSQL database owns this MongoDB database. Unless `is_needed`, use a short
+        timeout.
+        """
         seconds = None if is_needed else WAIT_SECONDS
         with self.open_documents().open_collection(COLLECTION, "read the owner of", seconds) as collection:
             document = collection.find_one({"_id": DOCUMENT_ID})
@@ -231,7 +236,9 @@ class MongoClaims:
         return StoreFacts(self.name, self.location, claim)
 
     def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
-        """Replace the stored claim if it is still the claim in `facts`, and return whether it was replaced."""
+        """Replace the ownership record in MongoDB if it still equals the one in `facts`, and return whether it was
+        replaced.
+        """
         from pymongo.errors import DuplicateKeyError
 
         # If another process has changed the token, the filter matches nothing, and the upsert fails on the `_id`.
@@ -249,7 +256,10 @@ class MongoClaims:
 def open_claim_holders(
     settings: Settings, open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
 ) -> dict[str, ClaimHolder]:
-    """Return the configured stores by name, the lake first, without a network call."""
+    """Return an accessor for the ownership record of each configured bucket and MongoDB database, by name.
+
+    The cold tier's bucket comes first. No network call is made.
+    """
     buckets = {LAKE: settings.lake_bucket, FILES: settings.files_bucket}
     holders: dict[str, ClaimHolder] = {
         name: BucketClaims(name, open_unguarded_bucket(settings, bucket)) for name, bucket in buckets.items()

@@ -1,4 +1,4 @@
-"""Identify the PostgreSQL database for ownership checks, and read and write the claim in its ledger."""
+"""Identify the PostgreSQL database, and read and write its copy of the record of who owns the buckets and MongoDB."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ _FACTS = f"""
 _SYSTEM_ID = "SELECT system_identifier::text FROM pg_control_system()"
 
 _unrestricted_connections: WeakSet[Connection] = WeakSet()
-"""The connections whose role may read the database's identity and claim in a single statement.
+"""The connections whose role may read both the database's identity and its ownership record, in one statement.
 
 If that statement fails after a REVOKE or an uninstall, the connection is closed.
 """
 
 
 def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
-    """Read the identity of the ledger's database and its claim. Works for any role, and without a ledger."""
+    """Read the warm database's identity and its ownership record. This works for any role, even before installation."""
     with warm.transaction("identify", warm.name) as connection:
         facts = _read_identity(connection)
         if facts.claim:
@@ -53,7 +53,7 @@ def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
 
 
 def has_cold_units(warm: Postgres) -> bool:
-    """Return whether the ledger has units in the lake."""
+    """Return whether Tiering's metadata records any Parquet file in the cold tier."""
     with warm.transaction("identify", warm.name) as connection:
         return installation.has_lake_files(connection)
 
@@ -94,10 +94,10 @@ def _read_identity(connection: Connection) -> LedgerFacts:
 
 
 def _find_former_lists(known_addresses: Sequence[str], address: str, member: str) -> list[str]:
-    """Return the known host lists that `address` extends with more hosts.
+    """Return the owner's recorded addresses that the current multi-host `address` merely extends with more hosts.
 
-    `member` is the host that accepted the connection. The result is empty if `address` omits any host of a known
-    multi-host list, because a standby is often split off to become a copy, and may not reach its former peers.
+    `member` is the host that accepted the connection. The result is empty if `address` omits any host of a recorded
+    multi-host address. The server may then be a standby that was split off to become a copy.
     """
     former_lists = [known for known in known_addresses if member in known.split(",")]
     known_hosts = set()
@@ -109,7 +109,10 @@ def _find_former_lists(known_addresses: Sequence[str], address: str, member: str
 
 
 def _is_recorded_source(hot: Postgres, sources: Iterable[str]) -> bool:
-    """Return whether one of the recorded table identities (`oid.table.system_id.…`) names the hot database."""
+    """Return whether any of the recorded tables was recorded in the current hot database, rather than in another one.
+
+    Each of `sources` has the form `database_oid.table_oid.system_id.timeline`.
+    """
     with hot.transaction("identify", hot.name) as connection:
         database = _read_identity(connection).database
     for source in sources:
@@ -121,7 +124,10 @@ def _is_recorded_source(hot: Postgres, sources: Iterable[str]) -> bool:
 
 
 def canonical_address(hosts: str, ports: str) -> str:
-    """Normalize libpq's lists of hosts and ports. They form one address, because any host may be the primary."""
+    """Normalize libpq's comma-separated hosts and ports into one sorted `host:port` list, for comparing addresses.
+
+    The whole list counts as one address, because any of the hosts may be the primary.
+    """
     pairs = set()
     for host, port in zip(hosts.lower().split(","), cycle(ports.split(",")), strict=False):
         is_local = host in _LOOPBACK or host.startswith(("/", "@"))
@@ -130,7 +136,7 @@ def canonical_address(hosts: str, ports: str) -> str:
 
 
 def url_matches_database(warm: Postgres, database: DatabaseIdentity) -> bool:
-    """Return whether a URL has a database's name and one of its addresses, without connecting."""
+    """Return whether the configured URL has the given database's name and one of its addresses, without connecting."""
     try:
         parameters = parse_dsn(warm.url.get_secret_value())
     except psycopg2.Error:
@@ -146,13 +152,13 @@ def has_unfinished_restore(database: Postgres) -> bool:
 
 
 def database_exists(warm: Postgres, name: str) -> bool:
-    """Return whether the ledger's server has a database of this name."""
+    """Return whether the warm tier's PostgreSQL server has a database with this name."""
     with warm.transaction("identify", warm.name) as connection:
         return bool(fetch(connection, "SELECT FROM pg_database WHERE datname = %s", (name,)))
 
 
 def is_listening(address: str) -> bool:
-    """Return whether a host of an address accepts a TCP connection. Nothing is sent."""
+    """Return whether any `host:port` in a comma-separated address accepts a TCP connection. No data is sent."""
     for pair in address.split(","):
         host, _, port = pair.rpartition(":")
         if port.isdecimal():
@@ -162,7 +168,7 @@ def is_listening(address: str) -> bool:
 
 
 def record_claim(warm: Postgres, claim: OwnerClaim, previous: OwnerClaim | None) -> bool:
-    """Replace the ledger's claim, and return True, unless another process has replaced `previous` meanwhile."""
+    """Store a new ownership record in PostgreSQL. Return False if another process has already replaced `previous`."""
     with warm.transaction("record", "the installation's owner", lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # The synchronous standby may be the WAL archiver, which is waiting for this. The stores have the claim too.
         execute(connection, "SET LOCAL synchronous_commit = local")

@@ -1,6 +1,6 @@
 """Define the ownership claim, and the rules for telling the owner database from copies of it.
 
-A claim records which PostgreSQL database owns an installation's stores.
+A claim records which PostgreSQL database owns an installation's S3 buckets and MongoDB databases.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from json import dumps, loads
 from tiering import errors
 
 PREFIX = "_owner/"
-"""The key prefix of the claims in a bucket. They are written once, and never deleted."""
+"""The key prefix of the objects that record which database owns a bucket. They are never changed or deleted."""
 
 LAKE = "lake"
 FILES = "files bucket"
 VAULT = "backup location"
 HOT_MONGO = "hot MongoDB"
 WARM_MONGO = "warm MongoDB"
-"""The names of the stores. The high-water marks use the same names for the lake and for MongoDB."""
+"""The name of the warm MongoDB database in ownership records. The counters that detect restores use the same name."""
 
 SETTINGS = {
     LAKE: "TIERING_LAKE_BUCKET",
@@ -34,18 +34,19 @@ GUIDE = "docs/reference/copies.md"
 RESTORE_RUNBOOK = "docs/runbooks/restore.md"
 _TAKE_OVER_HINT = "run `tiering take-over` to see what making this database the owner would change"
 _ADDRESSES_MAX = 32
-"""A claim keeps this many addresses plus the current ones, because a tunnel may have a new port each time."""
+"""How many earlier addresses an ownership record keeps. An SSH tunnel, for example, may use a new port each time."""
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseIdentity:
-    """The properties that distinguish a database from its copies.
+    """The properties that distinguish a PostgreSQL database from copies of it.
 
     Attributes:
-        system_id: the cluster's system identifier; empty if the role may not read it.
-        addresses: the hosts and ports of a URL that reaches it, and the folder of an embedded server.
-        started_at: when the server started, to the microsecond, which no copy shares.
-        recovery_id: `tiering recover` and `tiering rebuild` give each data directory that they restore a new one.
+        system_id: The cluster's system identifier, or empty if the role may not read it.
+        addresses: The hosts and ports at which the database is reached, and the data folder of an embedded server.
+        started_at: When the server started, to the microsecond. No copy has the same value.
+        recovery_id: An ID that `tiering recover` and `tiering rebuild` assign anew to each data directory that they
+            restore.
     """
 
     name: str
@@ -76,7 +77,9 @@ class DatabaseIdentity:
         return self._has_same_cluster(other) and self.started_at == other.started_at
 
     def continues_owner(self, owner: DatabaseIdentity) -> bool:
-        """Return whether this is the owner, possibly after a restart, a promotion or a restore in its place."""
+        """Return whether this is the same database as `owner`, allowing for a restart, a promotion or an in-place
+        restore.
+        """
         # A side copy from `tiering restore` is a copy even at the owner's address.
         if self.is_side_copy and not owner.is_side_copy:
             return False
@@ -93,15 +96,15 @@ class DatabaseIdentity:
 
 @dataclass(frozen=True, slots=True)
 class OwnerClaim:
-    """A record which states that one database owns an installation's stores.
+    """A record which states that one PostgreSQL database owns an installation's buckets and MongoDB databases.
 
-    The stores and the ledger each hold a copy. The ledger's copy is kept up to date.
+    PostgreSQL, the buckets and MongoDB each hold a copy. The copy in PostgreSQL is kept up to date.
 
     Attributes:
-        epoch: rises with each take-over.
-        token: random; distinguishes two take-overs of the same epoch.
-        locations: each store that the claim was made for, as `store_label` → the working directory at that time.
-        is_ended: the installation was uninstalled.
+        epoch: A counter that increases each time a database takes over the ownership.
+        token: A random value that distinguishes two concurrent take-overs with the same epoch.
+        locations: Maps the label of each owned bucket or database to the working directory from which it was claimed.
+        is_ended: Whether Tiering has been uninstalled.
     """
 
     installation_id: str
@@ -114,14 +117,16 @@ class OwnerClaim:
     is_ended: bool = False
 
     def to_json(self) -> str:
-        """Return the claim as the stores hold it."""
+        """Serialize this ownership record as JSON, for storing it in PostgreSQL, a bucket or MongoDB."""
         # A list of pairs, because the order of the locations matters and the ledger's jsonb would sort an object's
         # keys.
         return dumps(asdict(self) | {"locations": list(self.locations.items())})
 
     @classmethod
     def from_json(cls, text: str | bytes, subject: str) -> OwnerClaim:
-        """Parse a stored claim, ignoring keys added by later versions. Raise CorruptCopy if it is malformed."""
+        """Parse an ownership record from JSON, ignoring keys added by later versions. Raise CorruptCopy if it is
+        malformed.
+        """
         try:
             document = loads(text)
             database = {key.name: document["database"][key.name] for key in fields(DatabaseIdentity)}
@@ -139,11 +144,13 @@ class OwnerClaim:
             ) from exc
 
     def names_lineage_of(self, database: DatabaseIdentity) -> bool:
-        """Return whether `database` is the claim's database or a physical copy of it."""
+        """Return whether `database` is the owner named in this record, or a physical copy of that owner."""
         return database.has_lineage_of(self.database)
 
     def with_current_identity(self, database: DatabaseIdentity, locations: Mapping[str, str]) -> OwnerClaim:
-        """Return the claim with the owner's current identity, and with any new addresses and locations added."""
+        """Return this ownership record updated with the owner's current identity, and with any new addresses and
+        buckets.
+        """
         old_identity = self.database
         addresses = tuple(dict.fromkeys((*old_identity.addresses[:_ADDRESSES_MAX], *database.addresses)))
         if set(database.addresses) <= set(old_identity.addresses):
@@ -157,13 +164,15 @@ class OwnerClaim:
 
 @dataclass(frozen=True, slots=True)
 class LedgerFacts:
-    """The identity and the state of the configured database.
+    """The identity and state of the configured PostgreSQL database, for deciding whether it owns the buckets.
 
     Attributes:
-        may_record: the table for the ownership claim exists, and this session may write to it.
-        is_used: the ledger records units or high-water marks. This and `was_copied` are read only if there is no claim.
-        was_copied: the hot tables are now in a different database or cluster than when the ledger recorded them.
-        needs_lake: the ledger records cold units. Only read while the lake is new and empty.
+        may_record: Whether the table for the ownership record exists, and this session may write to it.
+        is_used: Whether Tiering has recorded moved data or restore counters here. Only read if there is no ownership
+            record.
+        was_copied: Whether the application's tables are now in another database or cluster than when they were
+            recorded. Only read if there is no ownership record.
+        needs_lake: Whether any data is recorded in the cold tier. Only read if the cold tier's bucket is new and empty.
     """
 
     database: DatabaseIdentity
@@ -177,11 +186,11 @@ class LedgerFacts:
 
 @dataclass(frozen=True, slots=True)
 class StoreFacts:
-    """A store's claim, and whether the store has been used.
+    """The ownership record (claim) found in a bucket or MongoDB database, and whether that storage has been used.
 
     Attributes:
-        number: the number in the key of a bucket's newest claim; 0 if it has none.
-        has_history: some installation has written to it. Only read while it has no claim in force.
+        number: The number in the key of a bucket's newest claim, or 0 if there is no claim.
+        has_history: Whether any Tiering installation has written data there. Only read if there is no valid claim.
     """
 
     name: str
@@ -195,18 +204,18 @@ class StoreFacts:
         return store_label(self.name, self.location)
 
     def is_new_lake_of(self, claim: OwnerClaim) -> bool:
-        """Return whether this is an empty lake that the claim's installation has never used."""
+        """Return whether this is an empty cold-tier bucket that the installation in `claim` has never used."""
         is_empty = self.exists and self.claim is None and not self.has_history
         return self.name == LAKE and is_empty and str(self) not in claim.locations
 
 
 def store_label(name: str, location: str) -> str:
-    """Return a label that consists of a store's name and its address."""
+    """Return a label for a bucket or MongoDB database, such as "the hot MongoDB localhost:27017/app"."""
     return f"the {name} {location}"
 
 
 class RefusalKind(StrEnum):
-    """Why a database may not write."""
+    """The possible reasons why a PostgreSQL database is not allowed to write to the buckets or to MongoDB."""
 
     COPY = "copy"
     STANDBY = "standby"
@@ -218,7 +227,7 @@ class RefusalKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OwnerRefusal:
-    """The reason why a database may not write to the stores, with a hint for the operator.
+    """The reason why a PostgreSQL database may not write to the buckets or to MongoDB, with advice for the operator.
 
     A hint never suggests a command that changes anything.
     """
@@ -228,12 +237,14 @@ class OwnerRefusal:
     hint: str
 
     def error(self, operation: str) -> errors.NotOwner:
-        """Build the error for an operation."""
+        """Return a `NotOwner` error that explains why the named operation was refused."""
         return errors.NotOwner(operation, "refused", self.cause, self.hint)
 
 
 def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerClaim | None:
-    """Return the ledger's claim, or a newer one that this database has made but not recorded."""
+    """Return this database's ownership record, preferring a newer one that it has only written to a bucket or
+    MongoDB.
+    """
     own_claim = ledger.claim
     database = ledger.database
     for claim in sorted((store.claim for store in stores if store.claim), key=lambda claim: claim.epoch):
@@ -252,7 +263,7 @@ def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerCl
 
 
 def list_claims(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> list[OwnerClaim]:
-    """List the claims that the ledger and the stores hold, the ledger's first."""
+    """List the ownership records found in PostgreSQL, the buckets and MongoDB, with PostgreSQL's record first."""
     claims = [ledger.claim, *(store.claim for store in stores)]
     return [claim for claim in claims if claim]
 
@@ -260,7 +271,10 @@ def list_claims(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> list[Owner
 def find_refusal(
     ledger: LedgerFacts, own_claim: OwnerClaim | None, stores: Sequence[StoreFacts]
 ) -> OwnerRefusal | None:
-    """Return why the database may not write to these stores; None if it may. `own_claim` is from `find_own_claim`."""
+    """Return why this PostgreSQL database may not write to the given buckets and MongoDB databases, or None if it may.
+
+    `own_claim` is the database's ownership record, from `find_own_claim`.
+    """
     if own_claim and not ledger.database.continues_owner(own_claim.database):
         return _refuse_copy(ledger, own_claim.database)
     for store in stores:
@@ -272,10 +286,10 @@ def find_refusal(
 
 
 def find_recovered_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerClaim | None:
-    """If `recover` or `rebuild` restored this database, return the newest claim of the original database.
+    """Return the original database's newest ownership record, if `recover` or `rebuild` restored this database from it.
 
-    Each recovery can be used only once. The ledger then records the recovery's ID, so a later snapshot of the recovered
-    server is treated as a copy.
+    A recovery entitles the database to take over only once. Its ID is then recorded as used, so a later snapshot of the
+    recovered server is treated as a copy.
     """
     database = ledger.database
     claims = list_claims(ledger, stores)
@@ -289,7 +303,7 @@ def find_recovered_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> O
 
 
 def has_foreign_owner(store: StoreFacts, installation_id: str) -> bool:
-    """Return whether another installation, which has not ended, owns a store."""
+    """Return whether a bucket or MongoDB database belongs to another Tiering installation that is still installed."""
     return store.claim is not None and not store.claim.is_ended and store.claim.installation_id != installation_id
 
 

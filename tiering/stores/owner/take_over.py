@@ -1,6 +1,6 @@
-"""Change which database owns an installation's stores, at an operator's request or in a failover.
+"""Change which PostgreSQL database owns the buckets and MongoDB data, at an operator's request or in a failover.
 
-Uninstalling ends the ownership, so that the stores have no owner.
+This module also ends the ownership when Tiering is uninstalled.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ OPERATION = "take over"
 
 @dataclass(frozen=True, slots=True)
 class TakenStore:
-    """A store that a take-over claims.
+    """A bucket or MongoDB database whose ownership `tiering take-over` would transfer.
 
     Attributes:
-        owner: the database that owns it so far, or empty.
-        is_shared: that database uses the store at this address. False if the store is a copy of that database's.
+        owner: The PostgreSQL database that currently owns it, or empty if none does.
+        is_shared: Whether the current owner uses it at this very address. False if it is only a copy of the owner's
+            data.
     """
 
     name: str
@@ -36,11 +37,11 @@ class TakenStore:
 
 @dataclass(frozen=True, slots=True)
 class TakeOverPlan:
-    """What a take-over would do.
+    """What `tiering take-over` would do to make this database the owner of the buckets and MongoDB data.
 
     Attributes:
-        reason: why the database may not write now; empty if it is the owner, and there is nothing to do.
-        phrase: confirms the take-over. It names what is replaced.
+        reason: Why the database may not write now. Empty if it is already the owner, and there is nothing to do.
+        phrase: The text with which the user confirms the change. It names the database that is replaced.
     """
 
     installation_id: str
@@ -51,18 +52,23 @@ class TakeOverPlan:
 
 
 def plan_take_over(ownership: Ownership) -> TakeOverPlan:
-    """Return what `take_over` would do to each configured store, without doing it. Raises the same errors."""
+    """Return how making this database the owner would affect each bucket and MongoDB database, without changing
+    anything.
+
+    The errors are the same as for `take_over`.
+    """
     return _plan_from_survey(ownership, ownership.survey(ownership.holders, ownership.holders))
 
 
 def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = True) -> TakeOverPlan:
-    """Make this database the owner of the configured stores, blocking the previous owner's writes. Idempotent.
+    """Make this database the owner of the configured buckets and MongoDB data, and block the previous owner's writes.
 
-    Without `needs_every_store`, an unreachable store gets the claim before it is next written.
+    Repeating the call is safe. If `needs_every_store` is false, an unreachable system gets its new ownership record
+    before the next write to it.
 
     Raises:
-        NotOwner: the database is a standby or an unfinished restore, or the stores belong to another installation.
-        CommitConflict: another take-over was first.
+        NotOwner: The database is a standby or an unfinished restore, or the data belongs to another installation.
+        CommitConflict: Another database took over at the same time.
     """
     needs = list(ownership.holders) if needs_every_store else []
     survey = ownership.survey(ownership.holders, needs)
@@ -94,10 +100,12 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
 
 
 def take_over_for_rebuild(ownership: Ownership) -> None:
-    """Make a database that was rebuilt from a dump the owner, before the other stores are restored. Idempotent.
+    """Make a database that was rebuilt from a dump the owner of the buckets and MongoDB, before those are restored.
+
+    Repeating the call is safe.
 
     Raises:
-        NotOwner: the previous owner uses one of these very stores, and its server still answers.
+        NotOwner: The previous owner is still running, and uses one of the same buckets or MongoDB databases.
     """
     ownership.accepts_new_lake = True
     survey = ownership.survey(ownership.holders, [plan.VAULT])
@@ -115,7 +123,9 @@ def take_over_for_rebuild(ownership: Ownership) -> None:
 
 
 def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
-    """Return whether the databases in the newest claims are gone: dropped from this server, or not answering."""
+    """Return whether the database that last owned the buckets is gone: dropped from this server, or no longer
+    listening.
+    """
     claims = plan.list_claims(survey.ledger, survey.stores)
     epoch = max((claim.epoch for claim in claims), default=0)
     this_database = survey.ledger.database
@@ -129,10 +139,10 @@ def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
 
 
 def end_installation(ownership: Ownership, actor: str) -> None:
-    """Record in the ledger and the buckets that the installation has ended. Idempotent.
+    """Record in PostgreSQL and in the buckets that Tiering has been uninstalled. Repeating the call is safe.
 
     Raises:
-        NotOwner: the database does not own the lake.
+        NotOwner: This database does not own the cold tier's bucket.
     """
     ownership.require("uninstall", [LAKE], [LAKE])
     survey = ownership.survey([name for name in ownership.holders if name not in (plan.HOT_MONGO, plan.WARM_MONGO)])
@@ -185,7 +195,9 @@ def _plan_from_survey(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan
 
 
 def _read_installation_id(ownership: Ownership) -> str:
-    """Return the installation ID in the newest file of a lake that has lost its claims, or an empty string."""
+    """Return the installation ID from the newest Parquet file, or "". This is for a bucket without ownership
+    records.
+    """
     from tiering.stores.parquet.description import read_footer  # deferred: it loads Arrow
 
     lake = ownership.holders[LAKE]

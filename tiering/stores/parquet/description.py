@@ -1,6 +1,6 @@
-"""The description embedded in each lake file, with which a ledger that lacks the file can record it again.
+"""Read and write the description inside each Parquet file, from which Tiering can rebuild its record of the file.
 
-The description is JSON in the Parquet footer, under the key `tiering.unit`. Files of earlier releases have none.
+The description is JSON in the Parquet footer, under the key `tiering.unit`. Files from earlier releases have none.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ KEY = "tiering.unit"
 
 @dataclass(frozen=True, slots=True)
 class LakeFileDescription:
-    """A lake file's unit, the move that wrote it, and its columns as (field id, name, PostgreSQL type)."""
+    """The metadata in a Parquet file's footer: the file's time range, the move that wrote it, and its columns.
+
+    Each column is given as (field ID, name, PostgreSQL type).
+    """
 
     unit: Unit
     move_id: int
@@ -41,7 +44,7 @@ class LakeFileDescription:
 
 
 def read_footer(file: IO[bytes]) -> tuple[LakeFileDescription | None, int]:
-    """Return a lake file's description, if it has one, and its row count. Reads only the footer, then rewinds.
+    """Read Tiering's description (or None) and the row count from a Parquet file's footer, and rewind the file.
 
     Raises:
         CorruptCopy: the file is not Parquet, or its description is malformed.

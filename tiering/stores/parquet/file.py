@@ -1,7 +1,7 @@
-"""Write sorted Parquet files for the lake in bounded memory, and read them back for verification.
+"""Write the cold tier's sorted Parquet files using limited memory, and read them back for verification.
 
-With a unique `sort` and the same pyarrow version, the same rows produce the same bytes (and SHA-256) in any input
-order.
+If the sort key is unique and the pyarrow version is the same, the same rows produce the same bytes, whatever their
+input order.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ ROW_GROUP_ROWS_MAX = 131_072
 _ROW_GROUP_BYTES = 16 << 20
 _WIDE_ROW_BYTES = 512
 _WIDE_GROUP_BYTES = 2 << 20
-"""Row groups of wide rows (whole documents) are smaller: a group is in memory several times while it is written."""
+"""The row group size for wide rows, such as whole documents. It is small because writing copies a group several
+times.
+"""
 _WIDE_GROUPS = 2_048
 """The number of row groups beyond which groups of wide rows are enlarged, because the footer uses memory too."""
 _STATISTICS_BYTES_MAX = 4_096
@@ -55,7 +57,7 @@ _LEVEL = 2
 On a million price bars, level 2 gives a smaller file than level 3 and is faster. Level 1 gives a 10% larger file.
 """
 _BLOB_LEVEL = 9
-"""The zstd compression level of the `blob_column`.
+"""The zstd compression level of a column that holds most of a file's bytes, such as raw BSON documents.
 
 BSON documents of price bars become 15% smaller than with `_LEVEL`. Level 16 saves another 8%, but takes ten times as
 long.
@@ -66,9 +68,9 @@ _ENCODED_ROWS = 16_384
 """Rows encoded per call. With Arrow's default of 1,024, call overhead is 5% of the write time."""
 _SPILLED_ROW_BYTES_MIN = 16
 _FORECAST_FACTOR_MAX = 10
-"""The largest factor by which the need for scratch space is extrapolated from the rows seen so far.
+"""The largest factor by which the temporary disk space of a sort is extrapolated from the rows seen so far.
 
-The first rows may be the longest, and a forecast from a few of them must not reject a unit that would fit.
+The first rows may be the longest, and an estimate from only a few rows must not reject data that would fit.
 """
 _FILE_SHARE = 0.25
 """The typical size of the finished Parquet file, as a fraction of the size of the sort's spill files."""
@@ -86,7 +88,9 @@ _WIDENINGS = ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
 
 @dataclass(frozen=True, slots=True)
 class ParquetReceipt:
-    """The row count, size and hash of a written file: enough to give it a content-addressed name."""
+    """The row count, size and SHA-256 of a Parquet file that has just been written. The file is named after its
+    hash.
+    """
 
     row_count: int
     size_bytes: int
@@ -108,24 +112,26 @@ def write_parquet(
     subject: str = "file",
     expected_rows: int = 0,
 ) -> ParquetReceipt:
-    """Write the batches, globally sorted, as one Parquet file.
+    """Sort all rows of the batches, and write them as one Parquet file.
 
     Args:
-        batches: with `batch_schema(columns)` or `arrow_schema(columns)`; text may be dictionary-encoded.
-        columns: the table's columns, without `_exact`.
-        sort: column names. They must be unique together for the output to be independent of the input order.
-        sink: a path (a partial file is removed on failure), or a file open for writing and reading ("w+b").
-        scratch: directory for spill files; defaults to the system's temporary directory.
-        footer: key-value metadata to store in the file.
-        unique_texts: text columns whose values do not repeat, so that a dictionary would only add bytes.
-        blob_column: a column that has most of the bytes, and is read by key. It is compressed harder, in small groups.
-        subject: for errors and progress.
-        expected_rows: about how many rows will come, to forecast the scratch space.
+        batches: The rows, with the schema `batch_schema(columns)` or `arrow_schema(columns)`. Text may be
+            dictionary-encoded.
+        columns: The table's columns, without Tiering's own column `_exact`.
+        sort: The names of the sort columns. If they are unique together, the output does not depend on the input order.
+        sink: A path, or a file opened with "w+b". If a path is given, a partial file is removed on failure.
+        scratch: The directory for temporary files. The default is the system's temporary directory.
+        footer: Key-value metadata to store in the file.
+        unique_texts: Text columns whose values do not repeat, and which are therefore not dictionary-encoded.
+        blob_column: A column that holds most of the bytes and is read by key. It is compressed harder, in small row
+            groups.
+        subject: The name to show in errors and progress messages.
+        expected_rows: The approximate number of rows, for estimating the temporary disk space.
 
     Raises:
         SchemaMismatch: `sort` is empty or names an unknown column.
-        StoreFull: no disk space in `scratch` or `sink`.
-        TieringError: whatever `batches` raises.
+        StoreFull: The disk of `scratch` or `sink` is full.
+        TieringError: Reading `batches` failed.
     """
     unknown_names = sorted(set(sort) - {c.name for c in columns})
     if unknown_names or not sort:
@@ -167,7 +173,7 @@ def _sort_batches(
 
 
 def forecast_scratch_bytes(spilled_bytes: int, row_count: int, expected_rows: int) -> int:
-    """Estimate the space that the remaining spills and the file will take, after `row_count` rows."""
+    """Estimate how much more temporary disk space a sort and its Parquet file will need, after `row_count` rows."""
     growth = min(max(expected_rows / row_count, 1), _FORECAST_FACTOR_MAX)
     return int(spilled_bytes * growth * (1 + _FILE_SHARE)) - spilled_bytes
 
@@ -249,7 +255,10 @@ def _group_limits(row_bytes: int, row_count: int) -> tuple[int, int]:
 
 
 def _row_groups(rows: SortedRows, schema: pa.Schema, rows_max: int, bytes_max: int) -> Iterator[pa.Table]:
-    """Regroup the sorted slices into the longest row groups within the limits. A larger row is a group of its own."""
+    """Yield the sorted rows as Parquet row groups of at most `rows_max` rows and `bytes_max` bytes.
+
+    A row that is larger than `bytes_max` gets a group of its own.
+    """
 
     def build_group(table: pa.Table) -> pa.Table:
         # Combine into one chunk: page boundaries follow chunk boundaries, which depend on the input order.
@@ -287,7 +296,11 @@ def _find_unique_texts(groups: Iterator[pa.Table]) -> tuple[set[str], Iterator[p
 
 
 def _adapt_to_long_values(options: Mapping[str, Any], rows: SortedRows) -> dict[str, Any]:
-    """Turn off statistics and dictionaries for the columns with long values, and keep huge pages readable."""
+    """Adjust the Parquet writer's options for columns with very long values.
+
+    Such columns get no statistics and no dictionary. If a page could exceed the reader's size limit, Snappy is used
+    instead of zstd, so that the page is not rejected for its compression ratio.
+    """
     adapted = dict(options)
     longest = rows.longest_values
     unbounded = {name for name, size in longest.items() if size > _STATISTICS_BYTES_MAX} - {*rows.sort, EXACT_COLUMN}
@@ -331,18 +344,19 @@ def _column_encoding(column: Column) -> str:
 def read_parquet_batches(
     source: Path | BinaryIO | pa.NativeFile, columns: Sequence[Column], *, keeps_plain_text: bool = False
 ) -> Iterator[pa.RecordBatch]:
-    """Read a lake file in bounded memory, in file order. Text is returned dictionary-encoded.
+    """Read a Parquet file of the cold tier in batches, using limited memory. Text is returned dictionary-encoded.
 
-    Columns are matched by field id. Renamed and widened columns are returned with their current names and types.
+    Columns are matched by field ID. Renamed and widened columns are returned with their current names and types.
 
     Args:
-        source: a path or an open, seekable file.
-        columns: the columns that the file must contain.
-        keeps_plain_text: build no dictionary for a column that has none in the file. Files then differ in schema.
+        source: A path, or an open and seekable file.
+        columns: The columns that the file must contain.
+        keeps_plain_text: Whether to return text as plain strings if the file does not dictionary-encode it. Different
+            files may then yield different schemas.
 
     Raises:
-        CorruptCopy: the file is not Parquet, is damaged, or is missing rows.
-        SchemaMismatch: the file's columns do not match `columns`.
+        CorruptCopy: The file is not Parquet, is damaged, or is missing rows.
+        SchemaMismatch: The file's columns do not match `columns`.
     """
     subject = str(source) if isinstance(source, Path) else "parquet file"
     try:

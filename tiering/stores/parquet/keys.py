@@ -1,4 +1,4 @@
-"""Encode sort keys as integers: dictionary codes, ranks, and one packed integer per row."""
+"""Convert the values of sort columns to integers with the same order, so that rows can be sorted quickly."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ WORDS_MAX = 1 << 15
 _WORD_BYTES_MAX = 6 << 20
 _DICTIONARIES_KEPT = 4
 _ASCENDING_ROWS_MIN = 100
-"""The average length of already ascending runs of keys above which a merge sort beats a radix sort.
+"""The average length of already sorted stretches of keys above which a merge sort is faster than a radix sort.
 
-The keys of rows that come from segments are ordered like this.
+Rows that are read from compressed warm tables arrive in such stretches.
 """
 
 
 class ColumnDictionary:
-    """The dictionary of one text column across all batches. `is_open` becomes False when it overflows."""
+    """One shared dictionary encoding for a text column across all batches of a sort.
+
+    `is_open` becomes False once the column has too many distinct values for a dictionary.
+    """
 
     def __init__(self) -> None:
         self.words: pa.Array = pa.nulls(0, pa.string())
@@ -31,7 +34,9 @@ class ColumnDictionary:
         self._known: dict[tuple[int, ...], tuple[pa.Array, Any]] = {}
 
     def translate_codes(self, array: pa.DictionaryArray) -> pa.Array | None:
-        """Translate a batch's dictionary codes to the shared ones; None on overflow."""
+        """Convert a batch's dictionary indices to indices into the shared dictionary. Return None if that has
+        overflowed.
+        """
         mapping = self.code_mapping(array.dictionary)
         if mapping is None:
             return None
@@ -39,7 +44,10 @@ class ColumnDictionary:
         return with_nulls(numeric_array(codes), array.indices)
 
     def code_mapping(self, batch_words: pa.Array) -> Any:
-        """Return the shared code (int16) for each word of a batch's dictionary; None on overflow."""
+        """Return the index in the shared dictionary of each string in a batch's dictionary, adding any new strings.
+
+        Return None if the shared dictionary would become too large.
+        """
         # Readers reuse one dictionary for many batches. Its buffers are kept alive here, so addresses identify it.
         key = (len(batch_words), batch_words.offset, *(0 if b is None else b.address for b in batch_words.buffers()))
         if key in self._known:
@@ -60,7 +68,7 @@ class ColumnDictionary:
         return mapping
 
     def rank(self) -> Any:
-        """Return the sort rank of each code."""
+        """Return, for each entry in the dictionary, its position in sorted order."""
         return numpy_values(pc.rank(self.words, tiebreaker="dense")).copy()
 
 
@@ -75,7 +83,10 @@ def order_rows(words: list[Any], count: int) -> Any:
 
 
 def pack_sort_keys(words: list[Any]) -> tuple[Any, int]:
-    """Pack the keys into one int64 per row and return it with the number of bits used; None if 63 bits are too few."""
+    """Combine several integer sort keys into one int64 per row, and return that array and the number of bits used.
+
+    Return `(None, 0)` if the keys do not fit into 63 bits.
+    """
     packed_keys: Any = None
     bits_used = 0
     for word in words:
@@ -108,5 +119,7 @@ def storage_array(array: pa.Array) -> pa.Array:
 
 
 def is_rankable(kind: pa.DataType) -> bool:
-    """Return whether a type is sorted by the ranks of its values."""
+    """Return whether an Arrow type is too wide to be an int64 sort key, so that its values are replaced by their
+    ranks.
+    """
     return bool(is_variable_length(kind) or kind == pa.uuid() or pa.types.is_decimal128(kind))

@@ -50,7 +50,10 @@ def radix_argsort(keys, bits):
 
 @compiled
 def translate_codes(batch_codes, validity, mapping, codes, counts):
-    """Translate a batch's codes (-1 for null, where `validity` is 0), and count each word at index code + 1."""
+    """Convert a batch's dictionary indices to shared ones in `codes`, and count each value's occurrences in `counts`.
+
+    A null becomes -1. The count for the index `i` is at `counts[i + 1]`.
+    """
     for i in range(batch_codes.size):
         code = np.int64(-1)
         if validity.size == 0 or validity[i]:
@@ -61,7 +64,10 @@ def translate_codes(batch_codes, validity, mapping, codes, counts):
 
 @compiled_allocating
 def order_by_word(codes, ranks, order, ends):
-    """Compute the stable order of rows by the ranks of their words, and the end row of each rank."""
+    """Sort rows by a dictionary-encoded text column, using a stable counting sort.
+
+    The row order is written to `order`, and the position at which each distinct value ends is written to `ends`.
+    """
     starts = np.zeros(ends.size + 1, np.int64)
     for code in codes:
         starts[ranks[code + 1] + 1] += 1
@@ -76,7 +82,7 @@ def order_by_word(codes, ranks, order, ends):
 
 @compiled_allocating
 def code_ranks(codes, ranks, low):
-    """Return the rank of each code, relative to `low`."""
+    """Map each dictionary index in `codes` to its value's position in sorted order, minus `low`."""
     row_ranks = np.empty(codes.size, np.int64)
     for i in range(codes.size):
         row_ranks[i] = ranks[codes[i] + 1] - low

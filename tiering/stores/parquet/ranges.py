@@ -1,4 +1,4 @@
-"""Find the lowest and the highest value of a lake file's columns, without reading all of it."""
+"""Find the minimum and maximum of a Parquet file's columns, without reading the whole file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ _UUID_STORAGE = pa.binary(16)
 
 
 def read_value_ranges(file: IO[bytes], names: Collection[str], subject: str) -> dict[int, tuple[Any, Any]]:
-    """Return the known ranges of some integer, text and UUID columns by field id. Text is in the order of its bytes.
+    """Return (minimum, maximum) by field ID for the named columns of a Parquet file, where they can be determined.
+
+    Only integer, text and UUID columns are supported. Text is compared by its bytes.
 
     Raises:
         CorruptCopy: the file is damaged.

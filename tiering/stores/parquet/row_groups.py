@@ -1,4 +1,4 @@
-"""Read a row group of a lake file in batches of bounded size, however large the group is."""
+"""Read a Parquet row group in batches of limited size, however large the row group is."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _READ_ROWS = 16_384
 
 
 def has_oversized_groups(metadata: pq.FileMetaData) -> bool:
-    """Return whether a file has a row group that other engines need much memory for."""
+    """Return whether a Parquet file has a row group so large that query engines need a lot of memory to read it."""
     return any(_oversized_chunks(metadata.row_group(number)) for number in range(metadata.num_row_groups))
 
 
 def read_row_group(
     file: IO[bytes], parquet: pq.ParquetFile, number: int, names: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
-    """Yield some columns of a row group. `parquet` was opened on `file`.
+    """Yield the named columns of one Parquet row group, in batches of limited size. `parquet` must be opened on `file`.
 
     Raises:
         CorruptCopy, OSError, ArrowException: the group is damaged.
@@ -56,7 +56,10 @@ def _oversized_chunks(group: pq.RowGroupMetaData) -> dict[str, Any]:
 def _add_streamed_columns(
     batch: pa.RecordBatch, streams: Mapping[str, Iterator[bytes | None]], schema: pa.Schema
 ) -> Iterator[pa.RecordBatch]:
-    """Complete the rows of a batch with the next values of each stream."""
+    """Add large text or binary columns, which are read value by value from `streams`, to the other columns in `batch`.
+
+    The complete rows are yielded in batches of limited size.
+    """
     begin = 0
     for rows in _gather_rows(islice(zip(*streams.values(), strict=True), batch.num_rows)):
         values = dict(zip(streams, zip(*rows, strict=True), strict=True))

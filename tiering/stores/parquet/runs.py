@@ -1,11 +1,11 @@
-"""The fast path of `sort.py`, for fixed-width rows whose first sort column is dictionary-encoded text.
+"""A faster external sort for the common case: fixed-width rows whose first sort column is dictionary-encoded text.
 
-A word is one distinct value in the dictionary, and its code is its index there. A run is a batch of rows that is
-written to a temporary file.
+`sort.py` tries this first. In this module, a word is a distinct text value, and its code is its index in the
+dictionary. A run is a batch of rows that is written to a temporary file.
 
-Each run is spilled column by column, grouped by the words of that column. New words never change the relative order of
-earlier ones, so the rows of adjacent words are one contiguous range in every run. These ranges are read together and
-sorted once by the remaining sort columns. Decision 28 has the measured gain.
+Each run is written column by column, with its rows ordered by the first sort column. The rows of neighboring words
+therefore form one contiguous range in every run. These ranges are read together and sorted once by the remaining sort
+columns. Design decision 28 in `docs/decisions/` has the measurements.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ WORD_ROWS_MAX = 262_144
 Above this count, the general sort takes over.
 """
 _COLUMNS_MAX = 48
-"""The most columns that the fast path supports. Each column takes 1 MiB per run."""
+"""The most columns that the fast sort supports. Each column needs a buffer of 1 MiB."""
 _INDEX_MAX = 3_000_000
 _READ_ROWS = 1_024
 _SLICE_BYTES_MAX = 16 << 20
@@ -40,7 +40,9 @@ _ALL_PRESENT = np.empty(0, np.uint8)
 
 
 def supports_schema(schema: pa.Schema, sort: Sequence[str]) -> bool:
-    """Return whether the fast path can sort a table with this schema."""
+    """Return whether the fast sort can be used: the first sort column is text, and all columns are text or
+    32/64-bit.
+    """
     if len(schema) > _COLUMNS_MAX:
         return False
     return schema.field(sort[0]).type == pa.string() and all(f.type == pa.string() or _value_width(f) for f in schema)
@@ -57,7 +59,11 @@ def _value_width(field: pa.Field) -> int:
 
 @dataclass(slots=True)
 class _SpilledRun:
-    """A spilled run: the file offsets of its columns, and the end row of each word (`places` is ascending)."""
+    """The layout of one batch of rows that the sort has written to its temporary file.
+
+    `columns` holds each column's file offset. For each distinct value of the first sort column, in sorted order, `ends`
+    holds the row at which that value ends.
+    """
 
     places: Any
     ends: Any
@@ -65,15 +71,15 @@ class _SpilledRun:
     present: list[int | None]
 
     def row_range(self, first: int, end: int) -> tuple[int, int]:
-        """Return the row range of the words with ranks in `[first, end)`."""
+        """Return the range of rows whose first sort column has a value with a sort rank in `[first, end)`."""
         offset, until = self.places.searchsorted(np.array((first, end), self.places.dtype))
         return int(self.ends[offset - 1]) if offset else 0, int(self.ends[until - 1]) if until else 0
 
 
 class FixedRuns:
-    """Accept fixed-width rows in any order and return them sorted, as tables of codes.
+    """An external sort for fixed-width rows whose first sort column is text. Text is returned as dictionary indices.
 
-    The first column of `sort` is text. The dictionaries in `words` are shared with the general sort.
+    The dictionaries in `words` are shared with the general sort in `sort.py`.
     """
 
     def __init__(
@@ -95,13 +101,15 @@ class FixedRuns:
         self.spilled_bytes = 0
 
     def measure_text(self, name: str) -> tuple[int, int]:
-        """Return the total length of a text column's values, and that of the longest."""
+        """Return the total size in bytes of a text column's values, and the size of its longest value."""
         sizes = value_sizes(self.words[name].words)
         counts = self.counts[name][1 : len(sizes) + 1]
         return int((counts * sizes).sum()), int(sizes[counts > 0].max(initial=0))
 
     def add(self, batch: pa.RecordBatch) -> bool:
-        """Add one batch. Return False, without adding it, if this batch or the earlier rows need the general sort."""
+        """Add a batch of rows to the sort. Return False, without adding it, if the slower general sort must take
+        over.
+        """
         if self._index_size > _INDEX_MAX or self.counts[self.sort[0]].max() > WORD_ROWS_MAX:
             return False
         arrays = batch.columns
@@ -130,7 +138,7 @@ class FixedRuns:
         return True
 
     def _append_column(self, i: int, array: pa.Array, mappings: dict[str, Any]) -> None:
-        """Append a slice of one column to the current run."""
+        """Append values to the in-memory buffer of column `i`."""
         name = self.schema.names[i]
         count = len(array)
         is_empty = array.null_count == count
@@ -152,7 +160,7 @@ class FixedRuns:
             self._present[i][self._used : self._used + count] = validity if validity.size else 1
 
     def _close_run(self) -> None:
-        """Spill the current run, with each column ordered by the first sort column."""
+        """Write the buffered rows to the temporary file, ordered by the first sort column."""
         if self._file is None:
             self._file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - closed by _close
         name = self.sort[0]
@@ -180,7 +188,10 @@ class FixedRuns:
         return offset
 
     def slices(self, rows: int) -> Iterator[pa.Table]:
-        """Yield all rows in order, in tables of at least `rows` rows that never split a word. Call once, at the end."""
+        """Yield all rows in sorted order, in tables of about `rows` rows or more. Call this once, after the last `add`.
+
+        Rows with the same value in the first sort column are never split across tables.
+        """
         if self._used:
             self._close_run()
         self._columns = []
@@ -203,7 +214,9 @@ class FixedRuns:
         self._close()
 
     def drain(self) -> Iterator[pa.RecordBatch]:
-        """Yield all rows unsorted, one run at a time. The object is unusable afterwards."""
+        """Yield all rows that were added, unsorted, so that another sort can take over. This object is unusable
+        afterwards.
+        """
         if self._used:
             self._close_run()
         self._columns = []
@@ -221,7 +234,7 @@ class FixedRuns:
         self._runs = []
 
     def _read_sorted_range(self, first: int, end: int, count: int, ranks: dict[str, Any]) -> pa.Table:
-        """Read and sort the rows of the words with ranks in `[first, end)`."""
+        """Read from disk, and sort, the rows whose first sort column has a value with a sort rank in `[first, end)`."""
         ranges = [(run, *run.row_range(first, end)) for run in self._runs]
         ranges = [(run, begin, until) for run, begin, until in ranges if until > begin]
         key_columns: dict[int, tuple[Any, Any]] = {}
@@ -288,7 +301,7 @@ class FixedRuns:
 
 
 def _word_ranks(words: ColumnDictionary) -> Any:
-    """Return each word's rank, indexed by code + 1. Null is at index 0 and has rank 0."""
+    """Return the sort rank of each dictionary entry, with entry `i` at index `i + 1`. Index 0 is null, with rank 0."""
     ranks = words.rank() if len(words.words) else np.empty(0, np.int64)
     return np.concatenate((np.zeros(1, np.int64), ranks)).astype(np.int32)
 

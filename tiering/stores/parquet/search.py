@@ -1,4 +1,4 @@
-"""Search one text column of a Parquet file for values, reading only the row groups whose statistics allow them."""
+"""Search a text column of a Parquet file for given values, skipping row groups whose statistics rule them out."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Bounds = tuple[str, str] | None
 
 
 def read_bounds(file: IO[bytes], column: str) -> tuple[Bounds, ...]:
-    """Return a column's bounds in each row group. Reads only the footer. Raises CorruptCopy."""
+    """Return a column's minimum and maximum in each row group, from the Parquet footer. Raise CorruptCopy on damage."""
     try:
         with open_parquet(file) as parquet:
             index = parquet.schema.names.index(column)

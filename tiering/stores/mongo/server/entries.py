@@ -26,19 +26,19 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class OplogEntry:
-    """One oplog entry.
+    """One parsed entry of MongoDB's oplog.
 
     Attributes:
-        position: its `ts`.
-        wall: when it was written, by the server's clock.
-        kind: `i`, `u`, `d`, `c` (command) or `n` (no-op).
-        namespace: database and collection; `<database>.$cmd` for a command.
-        change: the fields of `o`.
-        document: `o` as raw BSON.
-        target: the fields of `o2`, which identify the document.
-        uuid: the collection's UUID; empty if absent.
-        transaction: the session id and transaction number; empty outside a transaction.
-        continues: whether an earlier entry of the same transaction must exist.
+        position: The entry's timestamp, from the field `ts`.
+        wall: When the entry was written, by the server's clock.
+        kind: The operation: `i` (insert), `u` (update), `d` (delete), `c` (command) or `n` (no-op).
+        namespace: The database and collection, or `<database>.$cmd` for a command.
+        change: The parsed field `o`, which holds the document, update or command.
+        document: The field `o` as raw BSON.
+        target: The parsed field `o2`, which identifies the updated document.
+        uuid: The collection's UUID, or empty if the entry has none.
+        transaction: The session ID and transaction number, or empty outside a transaction.
+        continues: Whether the entry continues an earlier entry of the same transaction.
     """
 
     position: OplogPosition
@@ -72,7 +72,7 @@ class OplogEntry:
 
 
 def entry_positions(batch: RawBatch) -> list[OplogPosition]:
-    """Return the positions of raw entries; CorruptCopy if one has no `ts`."""
+    """Return the timestamp of each raw oplog entry in a batch. Raise CorruptCopy if an entry has no `ts` field."""
     cells = locate_values(batch, ["ts"])
     if len(batch) and not (cells.kinds[0] == edit.TIMESTAMP).all():
         raise CorruptCopy(
@@ -86,7 +86,7 @@ def entry_positions(batch: RawBatch) -> list[OplogPosition]:
 
 
 def parse_entry(raw: bytes) -> OplogEntry:
-    """Parse one raw entry; CorruptCopy if it is not an oplog entry."""
+    """Parse an oplog entry from raw BSON. Raise CorruptCopy if the document is not an oplog entry."""
     fields = edit.split_fields(raw)
     if b"ts" not in fields or fields[b"ts"][0] != edit.TIMESTAMP or b"op" not in fields:
         raise CorruptCopy(
@@ -99,7 +99,7 @@ def parse_entry(raw: bytes) -> OplogEntry:
 
 
 def is_command(raw: bytes, name: bytes) -> bool:
-    """Return whether a raw entry is the given command, without parsing most other entries."""
+    """Return whether a raw oplog entry is the command `name`. Entries that do not contain the name are not parsed."""
     return name + b"\0" in raw and (entry := parse_entry(raw)).kind == "c" and name in entry.change
 
 
@@ -123,7 +123,10 @@ def raw_wall_time(raw: bytes) -> datetime | None:
 
 
 def merge_entries(batches: Iterable[bytes]) -> list[tuple[OplogPosition, bytes]]:
-    """Merge overlapping oplog ranges into position order, without duplicates. Ties keep their stored order."""
+    """Merge overlapping batches of oplog entries into one list in timestamp order, without duplicates.
+
+    Entries with the same timestamp keep their stored order.
+    """
     by_position: dict[OplogPosition, list[bytes]] = {}
     for data in batches:
         in_batch: dict[OplogPosition, list[bytes]] = {}
@@ -137,7 +140,7 @@ def merge_entries(batches: Iterable[bytes]) -> list[tuple[OplogPosition, bytes]]
 
 
 def affected_documents(entries: Iterable[bytes]) -> set[tuple[str, Element]]:
-    """Return the namespace and `_id` of every document that raw entries affect."""
+    """Return the namespace and `_id` of every document that these raw oplog entries insert, update or delete."""
     documents: set[tuple[str, Element]] = set()
     for raw in entries:
         outer = parse_entry(raw)
@@ -149,7 +152,7 @@ def affected_documents(entries: Iterable[bytes]) -> set[tuple[str, Element]]:
 
 
 def join_entries(entries: Sequence[tuple[OplogPosition, bytes]]) -> bytes:
-    """Concatenate raw entries, as they are stored."""
+    """Concatenate raw oplog entries into the byte string in which they are archived."""
     return b"".join(raw for _, raw in entries)
 
 

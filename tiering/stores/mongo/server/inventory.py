@@ -14,12 +14,12 @@ from tiering.stores.mongo.server.connection import ADMIN_DATABASE, CollectionSha
 
 @dataclass(frozen=True, slots=True)
 class ServerInventory:
-    """The applications' data on a server.
+    """The user collections and views on a MongoDB server, as seen by a backup.
 
     Attributes:
-        shapes: the collections and views, with the indexes whose build has finished.
-        time_series: the namespaces of the time series collections, which are not in `shapes`.
-        has_admin: the user may list the database `admin`, whose collections are therefore included.
+        shapes: The definitions of the collections and views. Indexes that are still being built are left out.
+        time_series: The names of the time series collections, which are not in `shapes`.
+        has_admin: Whether the user may list the database `admin`, so that its collections are included.
     """
 
     shapes: tuple[CollectionShape, ...]

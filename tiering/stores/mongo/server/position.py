@@ -19,7 +19,7 @@ class OplogPosition:
 
     @classmethod
     def parse(cls, text: str) -> OplogPosition:
-        """Parse the output of `str`; ValueError for anything else."""
+        """Parse an oplog position written as `seconds,increment`. Raise ValueError for any other text."""
         seconds, comma, increment = text.partition(",")
         if not (comma and seconds.isdecimal() and increment.isdecimal()):
             raise ValueError(f"not seconds,increment: {text!r}")
