@@ -29,9 +29,10 @@ def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
 
 
 def map_in_background(process: Callable[[T], Result], batches: Iterable[T], lanes: int = 1) -> Iterator[Result]:
-    """Process `lanes` batches at a time on background threads while the next is produced; yield the results in order.
+    """Apply `process` to each batch on up to `lanes` background threads, and yield the results in order.
 
-    No call is in flight once the generator has exited, for any reason, so the caller can then remove or repeat a copy.
+    Once the generator has exited, for any reason, no call is still running. The caller can then safely delete or repeat
+    whatever the calls were writing.
     """
     with ThreadPoolExecutor(lanes, thread_name_prefix="process") as pool:
         in_flight: deque[Future[Result]] = deque()

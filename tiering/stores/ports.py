@@ -1,6 +1,6 @@
-"""The interfaces of object stores: the basic `ObjectStore` for backups, and the fuller `Bucket` for the lake.
+"""The interfaces for object storage: the basic `ObjectStore` for backups, and the fuller `Bucket` for S3 buckets.
 
-`tests/stores/objects/contract_objects.py` has the contract suite of `ObjectStore`.
+`tests/stores/objects/contract_objects.py` has the tests that every `ObjectStore` must pass.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ Its argument says whether the change is a deletion.
 
 @dataclass(frozen=True, slots=True)
 class ObjectStat:
-    """The metadata of one object.
+    """The metadata of one object in an S3 bucket or a backup directory.
 
     Attributes:
-        key: relative name, with `/` as the separator.
-        size: in bytes.
-        etag: opaque; unchanged until the object is written again.
-        modified_at: when the object became visible, in UTC by the store's clock.
-        sha256: in hex, as passed to `put_new`; empty if the store does not report it (`list` never does).
-        storage_class: the S3 name of the class.
-        is_kms_encrypted: whether it has SSE-KMS. `list` does not report it.
+        key: The object's relative name, with `/` as the separator.
+        size: The size in bytes.
+        etag: An opaque value that stays the same until the object is written again.
+        modified_at: When the object became visible, in UTC by the server's clock.
+        sha256: The hash that was given at upload, in hex. Empty if it is not reported, as in listings.
+        storage_class: The S3 storage class.
+        is_kms_encrypted: Whether the object is encrypted with SSE-KMS. Listings do not report this.
     """
 
     key: str
@@ -60,7 +60,7 @@ class ObjectVersion:
 
 
 class RestoreState(StrEnum):
-    """The restore state of an archived object, as stored in the ledger."""
+    """The progress of restoring an S3 object from archive storage: not requested, requested or available."""
 
     NONE = ""
     REQUESTED = "REQUESTED"
@@ -69,7 +69,9 @@ class RestoreState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RestoreStatus:
-    """The status of a restore. `until` is when an AVAILABLE copy expires, or None if the store does not report it."""
+    """The progress of restoring an S3 object from archive storage. `until` is when the restored copy expires, if
+    known.
+    """
 
     state: RestoreState
     until: datetime | None
@@ -77,7 +79,7 @@ class RestoreStatus:
 
 @dataclass(frozen=True, repr=False)
 class S3Credentials:
-    """The credentials of a request."""
+    """The access key, secret key and optional session token with which S3 requests are signed."""
 
     access_key: str
     secret_key: str
@@ -153,13 +155,13 @@ class ObjectStore(Protocol):
         """
 
     def delete(self, keys: Iterable[str]) -> None:
-        """Delete objects with all their versions. Idempotent: missing keys are ignored.
+        """Permanently delete objects, including all their versions. Missing keys are ignored.
 
-        Not atomic: after an error, some keys may already be deleted. There is no undo, so a move puts its old objects
-        into the trash instead, and leaves them to the sweep.
+        This is not atomic, so some keys may already be deleted after an error. It cannot be undone, so moves do not
+        call it. They leave their old objects to the cleanup job.
 
         Raises:
-            ObjectLocked: a version is locked; the error gives the date. Everything that was not locked is deleted.
+            ObjectLocked: A version is locked, and the error says until when. All unlocked versions have been deleted.
         """
 
     def is_versioned(self) -> bool:
@@ -179,57 +181,65 @@ class ObjectStore(Protocol):
         """
 
     def source_version(self, key: str, version_id: str) -> str:
-        """Return the source version of a copy made by a change of storage class; empty for any other version.
+        """Return the ID of the version from which a change of storage class copied this version, or "" if it is no such
+        copy.
 
         Raises:
             NotFound: no such version.
         """
 
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
-        """Remove the unfinished uploads of crashed writers, which `list` does not show, and return their count.
+        """Remove unfinished uploads that crashed writers left behind, and return how many were removed.
 
-        Idempotent and safe at any time, provided that `older_than` precedes every running upload. Only uploads to keys
-        that start with `prefix` are removed, since others may belong to another application. A store that does not know
-        the key of an unfinished upload has no other users, and ignores the prefix.
+        This is safe at any time, provided that every running upload began after `older_than`. Only uploads to keys that
+        start with `prefix` are removed, because others may belong to another application. A backup directory has no
+        other users, and ignores the prefix.
         """
 
 
 @runtime_checkable
 class Bucket(ObjectStore, Protocol):
-    """The full interface of a bucket, as used for the lake, the files bucket and their mirrors.
+    """The full interface of an S3 bucket, as used for the cold tier, for the application's files and for their
+    replicas.
 
-    A bucket is an immutable, hashable value. The implementation in `objects/` documents arguments and errors.
+    An instance is immutable and hashable. The implementation in `objects/` documents the arguments and errors.
     """
 
     # Address
 
     @property
     def bucket(self) -> str:
-        """The name, or `name/prefix`. All keys are relative to that prefix."""
+        """The bucket's name, or `name/prefix`. All keys are relative to that prefix."""
 
     @property
     def is_shared(self) -> bool:
-        """Whether the installation has only a prefix, and so must not configure the bucket."""
+        """Whether Tiering uses only a prefix of the bucket, and so must not change the bucket's configuration."""
 
     @property
     def owner(self) -> str:
-        """The account that must own the bucket; empty if any may."""
+        """The AWS account that must own the bucket, or an empty string if the owner is not checked."""
 
     @property
     def guard(self) -> BeforeWrite | None:
-        """What runs before every request that changes the bucket."""
+        """The check that runs before every request that changes the bucket, and may refuse it. None if there is no
+        check.
+        """
 
     def location(self, key: str) -> str:
-        """Return an object's URL, `scheme://bucket/key`, which the ledger and Iceberg record."""
+        """Return an object's URL in the form `scheme://bucket/key`, as stored in Tiering's metadata and in Iceberg."""
 
     def key(self, location: str) -> str:
         """Return the key in an object's URL; NotFound if the URL is in another bucket."""
 
     def with_name(self, bucket: str) -> Self:
-        """Return another `bucket` or `bucket/prefix` of the same store, with the same credentials and guard."""
+        """Return a client for another bucket (or `bucket/prefix`) on the same server, with otherwise the same
+        settings.
+        """
 
     def with_guard(self, guard: BeforeWrite | None) -> Self:
-        """Return the same bucket with another write guard."""
+        """Return a copy of this bucket client that calls `guard` before each write, to check that the write is
+        allowed.
+        """
 
     def with_timeout(self, seconds: int) -> Self:
         """Return the same bucket with another read timeout."""
@@ -238,7 +248,7 @@ class Bucket(ObjectStore, Protocol):
 
     @property
     def endpoint_url(self) -> str:
-        """The store's URL with its options."""
+        """The S3 server's URL, including any options in its query string."""
 
     @property
     def endpoint(self) -> S3Endpoint:
@@ -250,14 +260,14 @@ class Bucket(ObjectStore, Protocol):
 
     @property
     def access_key(self) -> SecretStr:
-        """The configured key; empty to use the provider's credential chain."""
+        """The S3 access key, or an empty value to use the cloud provider's default credentials."""
 
     @property
     def secret_key(self) -> SecretStr:
-        """The secret of `access_key`."""
+        """The S3 secret key that belongs to `access_key`."""
 
     def credentials(self) -> S3Credentials:
-        """Return the current credentials, for engines that connect to the store themselves."""
+        """Return the current S3 credentials, for tools such as DuckDB that connect to S3 themselves."""
 
     # Configuration and capabilities
 
@@ -265,16 +275,18 @@ class Bucket(ObjectStore, Protocol):
         """Raise NotFound if the bucket does not exist."""
 
     def ensure_bucket(self, *, versioned: bool = False, lockable: bool = False) -> None:
-        """Create the bucket if it does not exist, without the options that the store lacks."""
+        """Create the bucket if it does not exist. Versioning and Object Lock are skipped if the server lacks them."""
 
     def describe_bucket(self) -> tuple[bool, bool, str]:
         """Return whether the bucket exists, whether it is versioned, and its default Object Lock retention."""
 
     def is_in_account(self) -> bool | None:
-        """Return whether the account of the credentials has this bucket; None if they may not list its buckets."""
+        """Return whether the bucket belongs to the credentials' account, or None if they may not list the account's
+        buckets.
+        """
 
     def has_create_only(self) -> bool:
-        """Return whether the store itself refuses a write to an existing key, so that one of two writers wins."""
+        """Return whether the S3 server can atomically refuse a write to a key that already exists."""
 
     def is_lockable(self) -> bool:
         """Return whether Object Lock is enabled on the bucket."""
@@ -286,7 +298,10 @@ class Bucket(ObjectStore, Protocol):
         """Return how long Object Lock retains every new object; empty if it does not, or if that cannot be read."""
 
     def expiry_rules(self, prefixes: Sequence[str]) -> list[str]:
-        """Name the lifecycle rules that delete current, untagged objects under these prefixes, if they can be read."""
+        """Return the IDs of the S3 lifecycle rules that would delete current, untagged objects under these prefixes.
+
+        The list is empty if the rules cannot be read.
+        """
 
     # Objects, versions and locks
 
@@ -300,10 +315,13 @@ class Bucket(ObjectStore, Protocol):
         locked_until: datetime | None = None,
         storage_class: str | None = None,
     ) -> None:
-        """Like `ObjectStore.put_new`. Without `has_create_only`, two concurrent writers may both succeed."""
+        """Upload a new object, and raise AlreadyExists if the key exists.
+
+        If `has_create_only` is false, two concurrent writers may both succeed.
+        """
 
     def read_range(self, key: str, begin: int, end: int) -> bytes:
-        """Read `[begin, end)`, which must lie within the object."""
+        """Read the bytes from offset `begin` up to, but not including, `end`. The range must lie within the object."""
 
     def digest(self, key: str) -> str:
         """Download an object and return the SHA-256 of its current bytes, in hex."""
@@ -326,10 +344,14 @@ class Bucket(ObjectStore, Protocol):
         """Change an object's storage class, preserving its bytes, metadata, tags and lock."""
 
     def finish_change(self, key: str, if_etag: str = "") -> ObjectStat:
-        """Delete the source version that `change_class` left behind, if there is one. Idempotent."""
+        """Finish a change of storage class by deleting the object's old version, if it still exists. Repeating this is
+        safe.
+        """
 
     def request_restore(self, key: str, days: int, speed: str = "Bulk") -> RestoreStatus:
-        """Request temporary access to an archived object. A repeated request can only extend it."""
+        """Ask S3 to restore an archived object temporarily. A repeated request can extend the period, but not shorten
+        it.
+        """
 
     def restore_status(self, key: str) -> RestoreStatus:
         """Return the restore status of an archived object; NotFound if there is no such object."""
@@ -337,7 +359,9 @@ class Bucket(ObjectStore, Protocol):
     # Backups and mirrors
 
     def read_attributes(self, key: str, version_id: str = "") -> dict[str, str]:
-        """Return what a backup keeps of a version besides its bytes: headers, metadata, storage class and lock."""
+        """Return the headers, user metadata, storage class and lock of an object version, so that a backup can save
+        them.
+        """
 
     def put_restored(
         self,
@@ -361,13 +385,15 @@ class Bucket(ObjectStore, Protocol):
         """Write an object's known-good bytes, replacing a damaged object if there is one."""
 
     def copy_to(self, target: Bucket, key: str, file: IO[bytes], *, over: bool = False) -> int:
-        """Copy an object with its attributes to another bucket, through `file`; return its size."""
+        """Copy an object and its metadata to another bucket, using `file` as a buffer. Return the object's size."""
 
     def copy_from(self, source: ObjectStore, key: str) -> int:
-        """Copy an object into this bucket from a store without headers or locks, and return the object's size.
+        """Copy an object into this bucket from a source without headers or locks, such as a directory. Return its size.
 
-        As with `copy_to`, the copy is marked as mirrored.
+        The copy is marked as a replica, as with `copy_to`.
         """
 
     def is_mirrored(self, key: str) -> bool:
-        """Return whether an object was written by `copy_to`; NotFound if it does not exist."""
+        """Return whether an object is a replica that Tiering copied here. Raise NotFound if the object does not
+        exist.
+        """

@@ -1,8 +1,9 @@
-"""External merge sort of Arrow batches in bounded memory: sorted runs are spilled, then merged slice by slice.
+"""Sort Arrow batches that may not fit in memory, by writing sorted runs to disk and merging them.
 
-Repetitive text is held as codes into one dictionary per column. `SortedRows.slices` yields tables of codes, and
-`decode` gives each row group a sorted dictionary of exactly its own words, so that the same rows produce the same bytes
-in any input order. Runs, blocks and slices are sized by their decoded values: a dictionary can overflow at any time.
+Repetitive text is held as indices (codes) into one dictionary per column. `SortedRows.slices` yields tables with these
+indices. `decode` then gives each row group a sorted dictionary of only its own values, so that the same rows produce
+the same bytes in any input order. Memory is budgeted by the decoded size of the values, because a dictionary can
+overflow at any time.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ A merge holds part of one block per run in memory, so the block size is the run 
 
 
 class SortedRows:
-    """Accept batches in any order and return their rows sorted by `sort`.
+    """An external sort that accepts Arrow batches in any order, and returns their rows in sorted order.
 
     Args:
-        schema: the schema of the batches; text columns may be dictionary-encoded.
-        sort: column names. They must be unique together for the output to be independent of the input order.
-        scratch: directory for the spill files, which are unlinked and disappear with the process.
-        run_bytes: how much is sorted in memory at once.
+        schema: The schema of the batches. Text columns may be dictionary-encoded.
+        sort: The names of the sort columns. If they are unique together, the output does not depend on the input order.
+        scratch: The directory for temporary files, which disappear when the process ends.
+        run_bytes: How many bytes of rows are sorted in memory at once.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class SortedRows:
         return sum(totals), dict(zip(self.words, longest, strict=True))
 
     def row_sizes(self, table: pa.Table) -> Any:
-        """Return the decoded size of each row in a table of codes."""
+        """Return the size in bytes of each row, counting dictionary-encoded text at its decoded length."""
         sizes = np.full(table.num_rows, self._fixed_bytes, np.int64)
         for name in self._longest:
             if table[name].null_count < table.num_rows:
@@ -106,13 +107,13 @@ class SortedRows:
         return sizes
 
     def _with_words(self, name: str, array: pa.Array) -> pa.Array:
-        """Return a column's codes as a dictionary array, and any other column unchanged."""
+        """Turn a column of dictionary indices into an Arrow dictionary array. Return any other column unchanged."""
         if name in self.words and pa.types.is_integer(array.type):
             return pa.DictionaryArray.from_arrays(array, self.words[name].words, safe=False)
         return array
 
     def add(self, batch: pa.RecordBatch) -> None:
-        """Add one batch."""
+        """Add a batch of rows to be sorted."""
         self.row_count += batch.num_rows
         if self._fast_path is not None:
             if self._fast_path.add(batch):
@@ -121,7 +122,9 @@ class SortedRows:
         self._buffer_batch(batch)
 
     def _leave_fast_path(self, fast_path: FixedRuns) -> None:
-        """Switch to the general sort, taking over the rows added so far."""
+        """Switch from the specialized sort for fixed-width rows to the general sort, carrying over all rows added so
+        far.
+        """
         self._fast_path = None
         for batch in fast_path.drain():
             arrays = [self._with_words(name, batch[name]) for name in self.schema.names]
@@ -194,7 +197,7 @@ class SortedRows:
             del table  # or a merge holds this slice while it sorts the next
 
     def slices(self, rows: int) -> Iterator[pa.Table]:
-        """Yield all rows in sorted order, as tables. Call this once, after all batches have been added.
+        """Yield all rows in sorted order, as Arrow tables. Call this once, after all batches have been added.
 
         Each table is about the size of one run or, on the fast path, has about `rows` rows.
         """
@@ -227,13 +230,17 @@ class SortedRows:
             run.close()
 
     def release_memory(self) -> None:
-        """Return Arrow's free memory to the operating system; its pool would otherwise retain about one run."""
+        """Return Arrow's unused memory to the operating system. Arrow's pool would otherwise keep it after each sort
+        step.
+        """
         pa.default_memory_pool().release_unused()
         if max(self._longest.values(), default=0) > self._block_bytes:  # malloc retains those of libpq and NumPy
             pa.system_memory_pool().release_unused()
 
     def decode(self, table: pa.Table) -> pa.Table:
-        """Convert codes to dictionary arrays, each with a sorted dictionary of the words in this table."""
+        """Convert columns of dictionary indices to Arrow dictionary arrays, each with only its own values in sorted
+        order.
+        """
         return pa.Table.from_arrays(
             [self._decode_column(f, table.column(f.name)) for f in self.schema], names=table.column_names
         )
@@ -271,7 +278,7 @@ class SortedRows:
         return part
 
     def _sort_parts(self, parts: list[pa.Table]) -> pa.Table:
-        """Sort tables in memory, by one packed integer if the keys fit. Empties the list, to free them early."""
+        """Concatenate tables and sort their rows in memory. The list `parts` is emptied, to free its memory early."""
         table = pa.concat_tables(_unify_schemas([self._decode_overflowed(part) for part in parts]))
         parts.clear()
         table = table.combine_chunks()
@@ -314,7 +321,7 @@ class SortedRows:
         return [() if value is None else (value,) for value in values]
 
     def _find_split_row(self, table: pa.Table, edge: tuple[Any, ...]) -> int:
-        """Find the first row whose key is above `edge`."""
+        """Return the index of the first row in a sorted table whose sort key is greater than `edge`."""
         return bisect_right(range(table.num_rows), edge, key=lambda i: self._row_keys(table, [i])[0])
 
 

@@ -1,4 +1,4 @@
-"""The sorted runs of `sort.py`: blocks of rows in an unlinked file."""
+"""Write sorted rows to temporary files and read them back in blocks, for the external sort in `sort.py`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ PostgreSQL compresses rows of this size, so an uncompressed spill file could be 
 
 @dataclass(frozen=True, slots=True)
 class SpilledBlock:
-    """Consecutive rows of a run. `size_bytes` counts their values, and `message_bytes` their Arrow IPC form."""
+    """A block of sorted rows in a temporary file.
+
+    `size_bytes` is the size of the values, `message_bytes` their size as an Arrow IPC message, and `stored_bytes` the
+    size on disk after any compression.
+    """
 
     file: BufferedRandom
     first_key: tuple[Any, ...]
@@ -54,7 +58,7 @@ class SortedRun:
         self.stored_bytes = 0
 
     def append(self, rows: pa.Table, first_key: tuple[Any, ...], size_bytes: int) -> None:
-        """Write the next block."""
+        """Append a block of sorted rows to the temporary file, compressing it if the rows are wide."""
         (batch,) = rows.combine_chunks().to_batches()
         stored = message = batch.serialize()
         if message.size >= _COMPRESSED_ROW_BYTES * batch.num_rows:
@@ -67,6 +71,6 @@ class SortedRun:
         self.stored_bytes += stored.size
 
     def close(self) -> None:
-        """Free the run's disk space."""
+        """Close the temporary file, which frees its disk space."""
         self.blocks = []
         self.file.close()

@@ -1,1 +1,1 @@
-"""PostgreSQL: connections, partitions, binary COPY and fingerprints. Start with `connection.py`."""
+"""Access to PostgreSQL: connections, partitions, binary COPY and table checksums. Start with `connection.py`."""

@@ -36,14 +36,14 @@ _EVIDENCE = """
 
 _CONSTANT_NODES = {"CONST", "COERCETODOMAIN", "RELABELTYPE", "FUNCEXPR"}
 _FUNCTION_CALL = re.compile(r":funcformat [03] ")
-"""In a stored expression, a function that is not a cast."""
+"""Matches a function call, other than a cast, in the node tree in which PostgreSQL stores an expression."""
 
 
 def initial_values(connection: Connection, dataset: Dataset, numbers: Collection[int]) -> dict[int, str | None]:
-    """Return attnum → the text of the value that older rows were given, or None for NULL.
+    """Return the value that existing rows received when each of these columns was added, by column number (attnum).
 
-    A column is omitted if the rows got different values (a volatile default, an identity or a generated column), or if
-    a rewrite has removed the evidence.
+    The value is given as text, or as None for NULL. A column is omitted if the rows received different values (from a
+    volatile default, an identity or a generation expression), or if a table rewrite has erased that information.
     """
     parent = partitions.regclass(partitions.hot_parent(dataset))
     late_table = partitions.regclass(

@@ -1,4 +1,4 @@
-"""Apply a conversion of column values to the rows of a lake file, one batch at a time.
+"""Apply the column expressions of `tiering convert` to the rows of a Parquet file, one batch at a time.
 
 PostgreSQL evaluates the conversion in temporary tables, which contain only the columns that it needs.
 """
@@ -25,7 +25,7 @@ _POSITION_NAME = sql.Identifier(POSITION.name)
 
 
 class BatchConversion:
-    """Converts the rows of one unit in batches, on a dedicated connection to the warm database.
+    """Converts the column values of one time range's rows in batches, using its own connection to the warm database.
 
     The converted rows must satisfy the warm table's constraints.
     """
@@ -47,7 +47,9 @@ class BatchConversion:
                 execute_format(connection, create, _KEYS_TABLE, column_list(dataset.key), CONVERTED_TABLE)
 
     def convert(self, batch: pa.RecordBatch) -> tuple[Sequence[pa.RecordBatch], Fingerprint]:
-        """Convert a batch. Return the affected columns' new data, and the change in their PostgreSQL fingerprint."""
+        """Convert one batch of rows in PostgreSQL. Return the affected columns' new data, and how their checksums
+        changed.
+        """
         new_columns = self._converter.columns
         old_columns = self._converter.with_text(self._converter.text_changes)
         loaded = identifier(LOADED_TABLE)

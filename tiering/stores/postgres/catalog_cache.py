@@ -31,7 +31,9 @@ def cache_catalog(connection: Connection) -> Iterator[None]:
 
 
 def fetch_catalog(connection: Connection, statement: str, arguments: object) -> _Rows:
-    """Like `fetch`, but within `cache_catalog` the server is queried only once."""
+    """Run a query on the system catalogs and return all rows. Inside `cache_catalog`, a repeated query is not run
+    again.
+    """
     cached_connection, results = _inspection.get() or (None, {})
     if cached_connection is not connection:
         return fetch(connection, statement, arguments)

@@ -1,4 +1,7 @@
-"""Test whether a collation sorts text keys bytewise, as the lake does. Functions join the caller's transaction."""
+"""Test whether a PostgreSQL collation sorts text in byte order, which is the order used in the Parquet files.
+
+The functions run in the caller's transaction.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ _COLUMN_COLLATION = """SELECT nspname, collname, collisdeterministic FROM pg_att
 
 
 def column_sorts_bytewise(connection: Connection, alphabet: str, table: str, column: str) -> bool:
-    """Return whether a column's collation, if it has one, is deterministic and `sorts_bytewise`."""
+    """Return whether a column's collation is deterministic and sorts strings made of `alphabet` in byte order.
+
+    The result is True for a column without a collation.
+    """
     rows = fetch(connection, _COLUMN_COLLATION, (regclass(table), column))
     return all(
         is_deterministic and sorts_bytewise(connection, alphabet, schema, name)
@@ -25,10 +31,10 @@ def column_sorts_bytewise(connection: Connection, alphabet: str, table: str, col
 
 
 def sorts_bytewise(connection: Connection, alphabet: str, schema: str = "pg_catalog", name: str = "default") -> bool:
-    """Return whether a collation sorts the words of an alphabet by their bytes.
+    """Return whether a collation sorts strings made of the characters in `alphabet` in byte order.
 
-    Pairs of characters reveal contractions, such as the Czech CH, and numeric ordering. The third character reveals
-    letters that differ only if the rest is equal.
+    All pairs of characters are tested, which detects special cases such as the Czech "ch" and numeric ordering. A third
+    character is appended to detect letters that only differ when the rest of the string is equal.
     """
     words = sorted(map("".join, product(alphabet, alphabet, (alphabet[0], alphabet[-1]))))
     statement = sql.SQL("SELECT array_agg(word ORDER BY word COLLATE {}) FROM unnest({}::text[]) word")

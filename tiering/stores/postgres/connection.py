@@ -69,10 +69,11 @@ EXTEND_SEARCH_PATH = """
         WHERE datname = current_database() AND privilege_type = 'CREATE' AND grantee <> 'pg_database_owner'::regrole
           AND NOT pg_has_role(grantee, datdba, 'MEMBER') AND NOT pg_has_role(grantee, current_user, 'MEMBER'))
     HAVING count(*) > 0"""
-"""Appends the schemas that have the comparison operators of extension types, such as `ltree` and `citext`.
+"""SQL that adds to `search_path` the schemas with the operators of extension types, such as `ltree` and `citext`.
 
-The owner's path stays in front, for its triggers and a user's SQL. A schema in which a less privileged role can create
-objects is left out, because that role could plant a function for us to call (CVE-2018-1058).
+The application's own path stays in front, so that its triggers and users' SQL work as usual. A schema in which a less
+privileged role can create objects is left out, because that role could plant a function that Tiering would then call
+(CVE-2018-1058).
 """
 
 # A startup option would hide the owner's value, which `owner_settings` and time_settings.py need. These settings are
@@ -92,10 +93,10 @@ KEEPALIVES = {"keepalives_idle": 30, "keepalives_interval": 10, "keepalives_coun
 """Client-side keepalives, so that we do not wait forever for an unreachable server."""
 
 LOCK_TIMEOUT_MS = 2000
-"""The longest that a move may queue for a lock. While it queues, it blocks everyone behind it."""
+"""How long a move waits for a PostgreSQL lock. The limit is short, because a waiting move blocks later statements."""
 
 READ_ONLY = "25006"
-"""The SQLSTATE of a write to a former primary, whose connections survive a failover."""
+"""The SQLSTATE for a write to a read-only server, such as a former primary that is still connected after a failover."""
 
 _ENCODING_HINT = "Correct the value. If its row has moved, see docs/reference/limits.md#values-that-cannot-return."
 _SILENCE_HINT = (
@@ -240,9 +241,9 @@ def _describe_server(exc: psycopg2.Error) -> str:
 
 
 class Postgres:
-    """A pool of connections to one PostgreSQL database. Connects on first use; thread-safe.
+    """A thread-safe pool of connections to one PostgreSQL database. It connects on first use.
 
-    Before a transaction that has written commits, `fence` checks that no running operation has lost its lock.
+    Before a write is committed, the pool checks that no running operation has lost its advisory lock.
     """
 
     def __init__(self, url: SecretStr, name: str) -> None:
@@ -280,17 +281,18 @@ class Postgres:
     def transaction(
         self, operation: str, subject: str, *, lock_timeout_ms: int | None = None, read_only: bool = False
     ) -> Iterator[Connection]:
-        """Run the body in one transaction: commit on success, roll back on an exception.
+        """Run the `with` block in one transaction, which commits on success and rolls back on an exception.
 
         Args:
-            operation: for error messages.
-            subject: for error messages.
-            lock_timeout_ms: stop waiting for a lock after this long, raising CommitConflict. Give it for any lock that
-                blocks the application: the server then also ends the transaction soon after we go silent.
-            read_only: use one REPEATABLE READ snapshot, and have the server reject writes.
+            operation: The action to name in error messages.
+            subject: The object to name in error messages.
+            lock_timeout_ms: How long to wait for a lock before raising CommitConflict. Set this if the transaction
+                takes a lock that blocks the application. The server then also ends the transaction quickly if this
+                process stops responding.
+            read_only: Whether to read from a single REPEATABLE READ snapshot, in which the server rejects writes.
 
         Raises:
-            TieringError: the driver's error, mapped.
+            TieringError: psycopg2 raised an error.
         """
         with map_errors(operation, subject), self._pool.borrow(operation, subject) as connection:
             try:
@@ -349,13 +351,14 @@ class Postgres:
     def hold_session_lock(
         self, key: str, operation: str, subject: str, wait_seconds: float = 0
     ) -> Iterator[Callable[[], bool]]:
-        """Hold a lock of advisory_locks.py while the body runs. Operations do so through `begin_operation`.
+        """Hold a named PostgreSQL advisory lock during a `with` block, on a connection of its own.
 
-        A killed or frozen process loses the lock with its connection. A server restart also releases it; the
-        yielded function returns whether the lock is still held.
+        The lock is released if this process is killed or frozen, or if the server restarts. The block receives a
+        function that returns whether the lock is still held. Operations take their locks through `begin_operation`,
+        which calls this.
 
         Raises:
-            LeaseHeld: another process has the lock, also after `wait_seconds`.
+            LeaseHeld: Another process still holds the lock after `wait_seconds`.
         """
         connection = self.connect(operation)
         try:
@@ -397,7 +400,10 @@ def execute(connection: Connection, statement: str | sql.Composable, arguments: 
 
 
 def execute_format(connection: Connection, template: str, *parts: str | sql.Composable) -> None:
-    """Fill the template's `{}` and run it, for DDL, which takes no parameters. A plain string is a table name."""
+    """Fill the `{}` placeholders of an SQL template and run it. Plain strings are quoted as table names.
+
+    This is for DDL statements, which cannot take query parameters.
+    """
     sql_parts = [identifier(part) if isinstance(part, str) else part for part in parts]
     execute(connection, sql.SQL(template).format(*sql_parts))
 
@@ -425,7 +431,10 @@ def fetch_value(connection: Connection, statement: str | sql.Composable, argumen
 
 @contextlib.contextmanager
 def qualified_names(connection: Connection) -> Iterator[None]:
-    """Make the server print names with their schemas in the body. After an error, the rollback restores the path."""
+    """Make PostgreSQL include the schema in the object names that it prints, for the duration of the block.
+
+    This works by changing `search_path`. After an error, the caller's rollback restores the path.
+    """
     search_path = fetch_value(connection, "SHOW search_path")
     execute(connection, "SET LOCAL search_path = pg_catalog")
     yield

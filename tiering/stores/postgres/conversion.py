@@ -1,4 +1,7 @@
-"""The statements that convert moved rows after a migration. Methods join the caller's transaction."""
+"""Build and run the SQL for `tiering convert`, which updates moved rows after the application has migrated its table.
+
+The methods run in the caller's transaction.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ PREVIEW_ROWS = 5
 
 
 class ConvertedValue(NamedTuple):
-    """A value of the row with `key`, before and after a conversion, as text."""
+    """One column value before and after a conversion, as text, together with the key of its row."""
 
     key: str
     column: str
@@ -38,7 +41,7 @@ class ConvertedValue(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RowConverter:
-    """Applies a conversion to rows that have the stored `columns`."""
+    """Applies the column expressions and type changes of `tiering convert` to moved rows, using PostgreSQL."""
 
     columns: Sequence[Column]
     conversion: Conversion
@@ -46,12 +49,14 @@ class RowConverter:
 
     @property
     def text_changes(self) -> dict[int, ValueChange]:
-        """The column changes that make the text stored in a lake file invalid for the column's type, by field id."""
+        """The column changes after which the text stored in Parquet files is invalid for the column's type, by field
+        ID.
+        """
         return {change.field_id: change for change in self.changes if change.kind is ChangeKind.TEXT}
 
     @property
     def targets(self) -> list[Column]:
-        """The columns that change in every tier."""
+        """The columns that the conversion changes in every tier, because they get a new value or a new type."""
         return [c for c in self.columns if c.field_id in (*self.conversion.expressions, *self.conversion.retyped)]
 
     @property
@@ -61,9 +66,9 @@ class RowConverter:
 
     @property
     def segment_text_ids(self) -> set[int]:
-        """The field ids of the array columns in `text_changes`.
+        """The field IDs of the array columns whose stored text must be converted.
 
-        Compressed units store arrays as text, so these changes affect them too.
+        Compressed warm tables store arrays as text, so they need this conversion just as Parquet files do.
         """
         return {c.field_id for c in self.columns if c.field_id in self.text_changes and c.pg_type.endswith("[]")}
 
@@ -79,7 +84,7 @@ class RowConverter:
         return tuple(columns)
 
     def changes_any(self, names: Collection[str]) -> bool:
-        """Return whether a lake file's values change in one of these columns."""
+        """Return whether the conversion changes the values of any of these columns in a Parquet file."""
         return any(c in self.targets or c.field_id in self.text_changes for c in self.columns if c.name in names)
 
     def with_needed_columns(self, key: Collection[str]) -> RowConverter:
@@ -94,7 +99,7 @@ class RowConverter:
         return replace(self, columns=[column for column in self.columns if column.field_id in needed_ids])
 
     def create_loaded_table(self, connection: Connection, on_commit: str = "DROP") -> None:
-        """Create `LOADED_TABLE`, for the rows of a lake file."""
+        """Create the temporary table into which a Parquet file's rows are loaded before they are converted."""
         parts = (
             sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
             for c in (*self.with_text(self.text_changes), POSITION)
@@ -159,7 +164,10 @@ class RowConverter:
         text_ids: Collection[int],
         live: Sequence[Column],
     ) -> list[ConvertedValue]:
-        """Convert a relation's values to the types of the `live` columns, and return a few, changed ones first."""
+        """Return a few example values per converted column, before and after the conversion, with changed values first.
+
+        `live` gives the columns' current types in the application's table.
+        """
         template = sql.SQL(
             """SELECT * FROM (SELECT concat_ws(', ', {}), {}, {}::text, {}::text FROM (SELECT {} FROM {}) moved)
                              preview (key, name, before, after)
@@ -188,7 +196,8 @@ class RowConverter:
     def update_once(self, connection: Connection, table: str) -> None:
         """Convert a table's rows in place, unless the table's comment shows that this was already done.
 
-        The table is a sealed table, or the table of a child dataset's late rows.
+        The table holds rows that are in the middle of a move, or a child dataset's rows that were written after their
+        time range was moved.
         """
         comment = f"tiering conversion {self.conversion.number}"
         partitions.lock_table(connection, table, "SHARE ROW EXCLUSIVE")
@@ -209,7 +218,10 @@ class RowConverter:
         execute_format(connection, "COMMENT ON TABLE {} IS {}", table, sql.Literal(comment))
 
     def _inputs(self, text_ids: Collection[int]) -> sql.Composed:
-        """Return the select list that expressions see. As in USING, a retyped column's name means its old value."""
+        """Return the select list that supplies the column values for the user's conversion expressions.
+
+        As in `ALTER COLUMN … USING`, the name of a column whose type changes refers to its old value.
+        """
         by_id = {column.field_id: column for column in self.columns}
         select_list = []
         for column in self.columns:

@@ -1,8 +1,8 @@
-"""Encode rows in COPY's text format, once, so that the journal and the table receive the same bytes.
+"""Encode the Python client's rows in COPY's text format. The same bytes go to its local journal and to the table.
 
-Moves use the binary format (`write.py`), but an application's rows arrive as Python values, one to a thousand at a
-time. An eleven-column bar takes 1.3 µs to encode as text, and 8 µs with asyncpg's binary COPY. Ranges, lengths and
-NULLs are left to the server to check.
+Moves use the binary format, but an application's rows arrive as Python values in small batches, where text is faster. A
+row with eleven columns takes 1.3 µs as text, and 8 µs with asyncpg's binary COPY. Checking value ranges, lengths and
+NULLs is left to the server.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def _type_family(pg_type: str) -> _Family:
 
 
 def encode_rows(rows: Sequence[Sequence[Any]], types: Sequence[str], names: Sequence[str] = ()) -> bytes:
-    """Encode rows as newline-terminated lines.
+    """Encode rows of Python values in PostgreSQL's COPY text format, one line per row.
 
     Args:
         rows: at least one, with the values in column order.
@@ -100,7 +100,7 @@ def encode_rows(rows: Sequence[Sequence[Any]], types: Sequence[str], names: Sequ
 
 
 def decode_columns(lines: bytes) -> Sequence[Sequence[str | None]]:
-    """Decode lines into columns of strings; None is NULL."""
+    """Decode rows in COPY's text format into one list of strings per column. NULL becomes None."""
     text = lines.decode()
     width = text.count("\t", 0, text.index("\n")) + 1
     cells = text[:-1].replace("\n", "\t").split("\t")  # a list per line would keep the garbage collector busy
@@ -237,10 +237,10 @@ def _to_exact_integer(value: Any) -> int:
 
 
 def require_unambiguous(value: Any, column: str, pg_type: str) -> None:
-    """Refuse a parameter that asyncpg would change in silence, by the same rules as `encode_rows`.
+    """Reject a value that asyncpg would silently alter when writing it to this column.
 
     Raises:
-        PermanentError: a time has no zone, or a number for an integer column has a fraction.
+        PermanentError: A timestamp has no time zone, or a number for an integer column has a fraction.
     """
     family = _type_family(pg_type)
     try:

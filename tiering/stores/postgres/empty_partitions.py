@@ -15,11 +15,11 @@ from tiering.stores.postgres.connection import execute, execute_format, fetch, i
 from tiering.stores.postgres.partitions import regclass
 
 NOTE = "without a row at "
-"""The prefix of the comment on a partition that was seen empty."""
+"""The start of the table comment with which Tiering notes when it saw that a partition was empty."""
 
 
 def list_empty(connection: Connection, parent: str) -> dict[str, datetime | None]:
-    """Return a table's partitions that have no pages → when each was marked as empty, or None."""
+    """Map each of a table's physically empty partitions to the time at which it was noted as empty, or to None."""
     rows = fetch(
         connection,
         """SELECT n.nspname || '.' || c.relname, obj_description(c.oid, 'pg_class')
@@ -34,7 +34,7 @@ def list_empty(connection: Connection, parent: str) -> dict[str, datetime | None
 
 
 def mark_empty(connection: Connection, tables: Collection[str], now: datetime) -> None:
-    """Mark each table as empty at `now`."""
+    """Record in each table's comment that the table was empty at the time `now`."""
     note = sql.Literal(f"{NOTE}{now.isoformat()}")
     notes = [sql.SQL("COMMENT ON TABLE {} IS {}").format(identifier(table), note) for table in tables]
     execute(connection, sql.SQL("; ").join(notes))

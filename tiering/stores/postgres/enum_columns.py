@@ -44,14 +44,17 @@ def list_enum_columns(connection: Connection, table: str) -> list[tuple[str, str
 
 
 def list_detached_tables(connection: Connection) -> list[str]:
-    """List the tables in the trash and those of unfinished copies."""
+    """List Tiering's detached tables: old copies kept for undo, and copies that are still being built."""
     statement = """SELECT schemaname || '.' || tablename FROM pg_tables
                    WHERE schemaname IN ('tier_trash', 'tiering_stage') ORDER BY 1"""
     return [name for (name,) in fetch(connection, statement)]
 
 
 def create_signposts(connection: Connection, table: str) -> None:
-    """Create the dummy function `SIGNPOST` for each enum that a Tiering table uses, unless the function exists."""
+    """Create a dummy function for each enum that one of Tiering's tables uses, unless the function exists.
+
+    The function's name is a piece of advice, which PostgreSQL shows when a `DROP TYPE` fails because of the dependency.
+    """
     for _, enum, _ in list_enum_columns(connection, table):
         signature = f'tiering."{SIGNPOST}"({enum})'
         if not fetch_value(connection, "SELECT to_regprocedure(%s)", (signature,)):
@@ -59,7 +62,9 @@ def create_signposts(connection: Connection, table: str) -> None:
 
 
 def is_migrating(connection: Connection) -> bool:
-    """Return whether `change_to_text` has not been followed by `change_back`."""
+    """Return whether Tiering's enum columns are temporarily changed to text, so that the application can migrate its
+    enums.
+    """
     return partitions.relation_exists(connection, "tiering.text_column")
 
 
@@ -86,9 +91,9 @@ def change_to_text(connection: Connection, tables: Sequence[str], recorded_names
 
 
 def find_unfit_enums(connection: Connection) -> set[str]:
-    """Return the enums to which the text columns cannot be changed back.
+    """Return the enums to which Tiering's temporary text columns cannot be changed back.
 
-    Such an enum no longer exists, or lacks a label that a row outside the trash uses.
+    Such an enum no longer exists, or lacks a label that a row uses. Old copies that are only kept for undo are ignored.
     """
     columns = [column for column in _list_text_columns(connection) if not column[0].startswith("tier_trash.")]
     return {column[2].removesuffix("[]") for column in columns if not _can_cast(connection, *column)}

@@ -1,29 +1,26 @@
-"""Compute table fingerprints, both in PostgreSQL and independently from Arrow batches, to verify copies.
+"""Compute table checksums (fingerprints) in PostgreSQL, and independently from Arrow batches, to verify copies.
 
-A fingerprint consists of a row count and a checksum for each column. It uses PostgreSQL's own hash functions.
+A fingerprint consists of a row count and a checksum for each column, based on PostgreSQL's own hash functions
+(available in version 14 and later). Each value is hashed with the hash of its row's key as the seed, and the hashes are
+summed per column modulo 2**64. The order of rows therefore does not matter, but swapping values between rows changes
+the result. Every key column gets the sum of the key hashes.
 
-Each value is hashed with the hash of its row's key as the seed, and the hashes are summed per column modulo 2**64. Row
-order therefore does not matter, but values swapped between rows do. Every key column gets the sum of the key hashes.
+PostgreSQL's hashes are designed for hash joins, and can give related hashes to different values, so that errors could
+cancel out in the sum. Version 1 of the fingerprint had this weakness: it confused 1 with 2**32, and often missed two
+prices that were multiplied by 10,000. It is now only computed to check a fingerprint that an earlier release stored.
 
-Errors cannot cancel in the sum only if different values get unrelated hashes. PostgreSQL's hashes are made for hash
-joins and do not promise that, so version 2 compensates for each of their shortcuts. Version 1 is only
-computed to check a fingerprint that an earlier release stored.
-Source: the functions named here exist in PostgreSQL 14 and later.
-
-Version 1 took 1 for 2**32, and often missed two prices multiplied by 10,000. Version 2 hashes a `numeric` again with
-its sign, seeds a `bigint` with its high bits, hashes a timestamp's bytes, and keeps a `bpchar`'s trailing spaces.
-
-It costs the server 40% more. Both versions stay in the code, and each lake object also has a SHA-256. A domain over
-`bpchar` without a length is hashed without its trailing spaces, so round_trip.py refuses a value that has any.
+Version 2 costs the server 40% more. It hashes a `numeric` again with its sign, seeds a `bigint` with its high bits,
+hashes a timestamp's bytes, and keeps the trailing spaces of a `bpchar`. A domain over `bpchar` without a length still
+loses its trailing spaces, so `round_trip.py` refuses such values. Each Parquet file also has a SHA-256.
 
 Rejected alternatives:
 
-- Only hashing each hash again: it does not separate values whose hashes are equal.
-- Hashing the binary form of every type: building it is the largest cost per value, and the form of an integer changes
-  when its column is widened.
+- Only hashing each hash again: that does not separate values whose hashes are equal.
+- Hashing the binary form of every type: building it is the largest cost per value, and an integer's form changes when
+  its column is widened.
 - An extension with a better hash: managed servers do not allow it.
-- Recomputing stored fingerprints during the upgrade: it would read the whole lake, including deep archive, and the
-  sources that could confirm them are gone.
+- Recomputing stored fingerprints during the upgrade: that would read every Parquet file, even in deep archive, and the
+  source rows that could confirm them are gone.
 """
 
 from __future__ import annotations
@@ -48,13 +45,14 @@ from tiering.stores.postgres.copy.read import Relation, quote_relation, text_exp
 _MODULUS = 1 << 64
 _HASH_ROWS = 16_384
 _SCAN_COLUMNS_MAX = 800
-"""The most columns to fingerprint in one query. Each needs two of PostgreSQL's 1,664 result columns."""
+"""The most columns to checksum in one query. Each needs two of the 1,664 result columns that PostgreSQL allows."""
 
 
 def _record_hash_sql(field: str) -> str:
-    """Return an SQL template that hashes a date or bytes inside a row, as SQL cannot call their hash functions.
+    """Return an SQL template that hashes a date or `bytea` value by wrapping it in `ROW()`.
 
-    The template avoids IS NOT NULL, which would test the fields inside a composite value.
+    The hash functions of these types cannot be called directly from SQL. The template avoids IS NOT NULL, which would
+    test the fields inside a composite value.
     """
     return f"CASE WHEN {{c}} IS DISTINCT FROM NULL THEN hash_record_extended(ROW({field}), {{k}}) END"
 
@@ -85,7 +83,7 @@ _SQL_SINCE_18 = _SQL | {
     Kind.TIMESTAMP: "hashbyteaextended(timestamp_send({c}), {k})",
     Kind.TIMESTAMPTZ: "hashbyteaextended(timestamptz_send({c}), {k})",
 }
-"""The same hashes without building a record, with a function that PostgreSQL 18 has added."""
+"""Faster SQL for the same hashes, using the function `hashbyteaextended` that PostgreSQL 18 added."""
 _SQL_1 = _SQL | {
     Kind.INT8: "hashint8extended({c}, {k})",
     Kind.DECIMAL: "hash_numeric_extended({c}, CASE WHEN {c} < 0 THEN ~{k} ELSE {k} END)",
@@ -96,7 +94,7 @@ _SQL_1 = _SQL | {
 _RECODED = _record_hash_sql("convert_to({t}, 'UTF8')")
 """The SQL template that hashes text as UTF-8, the encoding sent to clients, if the database uses another encoding."""
 _UNSIGNED = "hashint4extended(0, hash_numeric_extended(numeric_larger({c}, -1e-44), {k}))"
-"""The hash of a non-negative decimal. A negative one hashes as a number that no column of a copy can hold."""
+"""A faster SQL hash for decimals that are expected to be non-negative. A negative value makes the checksums differ."""
 
 _KERNEL: dict[Kind, int] = {
     **dict.fromkeys((Kind.BOOL, Kind.INT2, Kind.INT4, Kind.DATE), hash_kernels.HASH_INT4),
@@ -119,20 +117,20 @@ def fingerprint_query(
     is_utf8: bool = True,
     server_version: int = 0,
 ) -> sql.Composed:
-    """Build the single-scan query whose row `parse_fingerprint` reads.
+    """Build the query that computes a table's row count and column checksums (its fingerprint) in one scan.
 
-    Run it in a session set up by `copy.prepare_session`, which fixes the time zone and the text forms of values.
+    Run it in a session prepared with `copy.prepare_session`, and pass the result row to `parse_fingerprint`.
 
     Args:
-        relation: a table, a view, or a parenthesised subquery with an alias.
-        columns: the columns to compare, including the key.
-        key: the names of the columns that identify a row.
-        version: the fingerprint's version.
-        is_utf8: whether the database's encoding is UTF-8.
-        server_version: as libpq reports it. The default gives a query for every version.
+        relation: A table, a view, or a parenthesized subquery with an alias.
+        columns: The columns to include, among them the key.
+        key: The names of the columns that identify a row.
+        version: The version of the checksum algorithm.
+        is_utf8: Whether the database's encoding is UTF-8.
+        server_version: The server's version number from libpq. The default gives a query that works on every version.
 
     Raises:
-        SchemaMismatch: a key column is not among `columns`.
+        SchemaMismatch: A key column is not among `columns`.
     """
     hashes = _hash_templates(version, is_utf8, server_version)
     prints: list[sql.Composable] = []
@@ -158,7 +156,10 @@ def _scan_query(
     hashes: Mapping[Kind, str],
     aggregates: Sequence[sql.Composable],
 ) -> sql.Composed:
-    """Build the query for the row count, the sum of the key hashes, and aggregates seeded with those hashes."""
+    """Build a query that returns the row count, the sum of the rows' key hashes, and the given aggregates.
+
+    The aggregates can refer to each row's key hash as `_seed`.
+    """
     seeds: sql.Composable = sql.SQL("0")
     for column in _key_columns(columns, key):
         key_hash = _hash_sql(hashes[column.kind], column, seeds)
@@ -176,7 +177,9 @@ def _scan_query(
 def parse_fingerprint(
     row: Sequence[Any], columns: Sequence[Column], key: Sequence[str], version: int = FINGERPRINT_VERSION
 ) -> Fingerprint:
-    """Parse the row that `fingerprint_query` returns for the same arguments."""
+    """Convert the result row of `fingerprint_query` to a row count and column checksums. Pass the same arguments to
+    both.
+    """
     cells = iter(row)
     row_count = int(next(cells))
     key_sum = int(next(cells) or 0)
@@ -195,7 +198,10 @@ def fingerprint(
     key: Sequence[str],
     version: int = FINGERPRINT_VERSION,
 ) -> Fingerprint:
-    """Compute a relation's fingerprint in PostgreSQL, in the caller's transaction: one scan, or two if very wide."""
+    """Compute a table's row count and column checksums (its fingerprint) in PostgreSQL, in the caller's transaction.
+
+    This takes one scan, or more for a table with over 800 columns.
+    """
     key_columns = _key_columns(columns, key)
     value_columns = [column for column in columns if column.name not in key]
     if len(value_columns) > _SCAN_COLUMNS_MAX:
@@ -212,11 +218,11 @@ def fingerprint(
 def hash_sums(
     connection: Connection, relation: Relation, columns: Sequence[Column], key: Sequence[str], unsigned: Collection[str]
 ) -> Fingerprint:
-    """Compute only the hash sums, in two thirds of the time. Compare the result with `without_counts` of a copy's.
+    """Compute a table's column checksums without counting non-null values, which is a third faster than `fingerprint`.
 
-    Values are not counted, since a change to or from NULL also changes the column's sum. Columns in `unsigned` are
-    expected to have no negative values; if they do, the sum matches no copy. A match therefore proves equality, and
-    after a mismatch `fingerprint` decides.
+    Compare the result with `without_counts` applied to the copy's fingerprint. The counts are not needed, because a
+    change to or from NULL also changes the checksum. Columns in `unsigned` are assumed to have no negative values, and
+    cause a mismatch if they do. A match therefore proves equality, but a mismatch must be confirmed with `fingerprint`.
     """
     value_columns = [column for column in columns if column.name not in key]
     hashes = _hash_templates(FINGERPRINT_VERSION, _is_utf8(connection), connection.server_version)
@@ -232,14 +238,14 @@ def hash_sums(
 
 
 def without_counts(full_print: Fingerprint) -> Fingerprint:
-    """Reduce a fingerprint to what `hash_sums` returns."""
+    """Return a table checksum with its counts of non-null values set to zero, for comparison with `hash_sums`."""
     return replace(full_print, columns=tuple(replace(column, value_count=0) for column in full_print.columns))
 
 
 def fingerprint_batches(
     batches: Iterable[pa.RecordBatch], columns: Sequence[Column], key: Sequence[str], version: int = FINGERPRINT_VERSION
 ) -> Fingerprint:
-    """Compute the same fingerprint from Arrow batches, such as a lake file that is read back.
+    """Compute the row count and column checksums of Arrow batches, exactly as PostgreSQL would for the same rows.
 
     Raises:
         SchemaMismatch: a key column is not among `columns`, or a batch does not match them.
@@ -270,7 +276,7 @@ def fingerprint_batches(
 
 
 def hash_keys(batch: pa.RecordBatch, key: Sequence[Column]) -> Any:
-    """Return the hash of each row's key, as in a fingerprint."""
+    """Return the 64-bit hash of each row's key columns, computed in the same way as for table checksums."""
     matrix = ColumnMatrix(batch, key)
     kinds = np.array([_KERNEL[column.kind] for column in key], np.int64)
     scales = np.array([column.scale for column in key], np.int64)

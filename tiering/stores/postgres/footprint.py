@@ -33,7 +33,10 @@ def publications_of_our_tables(connection: Connection) -> list[str]:
 
 
 def default_partition_problems(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
-    """Yield a cause and a remedy if a default partition that we add would be published under its own name."""
+    """Yield (problem, remedy) if adding a default partition to this table could break a logical replication subscriber.
+
+    That happens if a publication would publish the new partition under its own name.
+    """
     statement = """SELECT pubname FROM pg_publication p JOIN pg_publication_rel ON prpubid = p.oid
                    WHERE NOT pubviaroot AND prrelid IN (SELECT pg_partition_ancestors(to_regclass(%(table)s)))"""
     if connection.server_version >= 150000:
@@ -56,12 +59,12 @@ def default_partition_problems(connection: Connection, table: str) -> Iterator[t
 
 
 def keep_ledger_off_search_path(connection: Connection) -> bool:
-    """Remove "$user" from the search_path of a role named `tiering`, before the schema `tiering` exists.
+    """Remove "$user" from the `search_path` of a role named `tiering`, before the schema `tiering` is created.
 
-    Otherwise the ledger's schema would become that role's default schema.
+    Otherwise, Tiering's metadata schema would become that role's default schema.
 
     Returns:
-        Whether the role's search_path was changed, which only new sessions see.
+        Whether the role's `search_path` was changed. Only new sessions see the change.
     """
     take_advisory_lock(connection, Lock.INSTALL)
     execute(connection, "SET LOCAL search_path TO DEFAULT")  # without what our sessions append
@@ -80,7 +83,9 @@ def keep_ledger_off_search_path(connection: Connection) -> bool:
 
 
 def restore_search_path(connection: Connection) -> None:
-    """Undo `keep_ledger_off_search_path`, if this role may."""
+    """Reset the `search_path` of the role `tiering` if installation changed it, and if the current role is allowed
+    to.
+    """
     statement = """SELECT obj_description(to_regnamespace('tiering'), 'pg_namespace') FROM pg_roles
                    WHERE rolname = 'tiering' AND (rolname = current_user OR current_setting('is_superuser')::boolean)"""
     if fetch_value(connection, statement) == _PATH_NOTE:

@@ -30,12 +30,12 @@ _READERS = """SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::te
 
 
 def view_name(dataset: Dataset) -> str:
-    """Name a dataset's history view."""
+    """Return the qualified name of a dataset's history view, which shows the table's rows from all tiers."""
     return f"{dataset.history_schema}.{dataset.hot_table.partition('.')[2]}"
 
 
 def list_views(connection: Connection, dataset: str = "") -> list[str]:
-    """List the existing history views of one dataset, or of all."""
+    """List the existing history views, which show a table's rows from all tiers, for one dataset or for all."""
     return [name for (name,) in fetch(connection, _VIEWS, (_VIEW_COMMENT + (dataset and f"{dataset}."),))]
 
 
@@ -87,7 +87,9 @@ def drop_views(connection: Connection, dataset: str = "", *, keep: str = "") -> 
 
 
 def list_bypassing_views(connection: Connection, dataset: Dataset) -> list[str]:
-    """List the application's views on a hot table, which `search_path` does not redirect to the history view."""
+    """List the application's views on a tiered table. These show only hot rows, because `search_path` does not affect
+    them.
+    """
     listing = """SELECT DISTINCT nspname || '.' || relname FROM pg_depend
                  JOIN pg_rewrite w ON (classid, objid) = (w.tableoid, w.oid) JOIN pg_class c ON c.oid = ev_class
                  JOIN pg_namespace n ON n.oid = relnamespace

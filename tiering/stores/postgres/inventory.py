@@ -187,9 +187,9 @@ def is_installed(connection: Connection, dataset: Dataset) -> bool:
 
 
 def find_table_obstacles(connection: Connection, dataset: Dataset, part: TablePart) -> list[Obstacle]:
-    """List the problems that make it unsafe to move rows out of a dataset's table.
+    """List the problems that make it unsafe to move rows out of a dataset's PostgreSQL table, such as a DELETE trigger.
 
-    Partitions that are moved whole are checked by `find_partition_obstacles` instead.
+    Partitions that are moved as a whole are checked by `find_partition_obstacles` instead.
     """
     table = dataset.hot_table
     root_oid = fetch_value(connection, "SELECT to_regclass(%s)::oid", (regclass(table),))

@@ -1,8 +1,11 @@
-"""Set up the postgres_fdw server and credentials with which PostgreSQL reads cold rows from the lake service.
+"""Set up the postgres_fdw server and credentials with which PostgreSQL reads cold rows from S3.
 
-The user mapping has the only copy of the password. The service reads it there, so it follows restores and failovers.
-`pg_read_all_data` can read it too, and call every function that a view calls. So each request also needs the dataset's
-token, from a table that row-level security hides from that role, and that a view reads with its owner's privileges.
+PostgreSQL gets these rows from the lake service, a small Tiering server that reads the Parquet files. The only copy of
+the password is in the user mapping. The service reads it from there, so it stays valid after restores and failovers.
+
+Members of `pg_read_all_data` can also read the password, and call the functions that the views call. Each request
+therefore needs the dataset's token too. Row-level security hides the token from that role, and a view reads it with the
+view owner's privileges.
 """
 
 from __future__ import annotations
@@ -29,7 +32,9 @@ from tiering.stores.postgres.partitions import relation_exists
 
 SERVER = "tiering_lake"
 FETCH_ROWS = 1000
-"""The foreign server's `fetch_size`. The backend keeps this many rows of each slice until the query ends."""
+"""The `fetch_size` of the foreign server for cold rows. PostgreSQL buffers this many rows per scan until the query
+ends.
+"""
 
 _PASSWORD = f"""SELECT option_value FROM pg_user_mappings, pg_options_to_table(umoptions)
     WHERE srvname = '{SERVER}' AND option_name = 'password' ORDER BY usename <> current_user, umid LIMIT 1"""
@@ -49,7 +54,9 @@ END $$"""
 
 @dataclass(frozen=True, slots=True)
 class LakeEndpoint:
-    """The lake service's address, as PostgreSQL reaches it."""
+    """The address at which PostgreSQL reaches the lake service, the server that supplies cold rows from Parquet
+    files.
+    """
 
     host: str
     port: int
@@ -65,7 +72,9 @@ class LakeEndpoint:
 
     @property
     def options(self) -> dict[str, str]:
-        """The foreign server's options that follow the settings. Channel binding authenticates the service."""
+        """The connection options for the postgres_fdw server. With TLS, channel binding verifies the server's
+        identity.
+        """
         mode = "require" if self.requires_tls else "disable"
         return {"host": self.host, "port": str(self.port), "sslmode": mode, "channel_binding": mode}
 
@@ -77,7 +86,10 @@ def read_server_options(connection: Connection) -> dict[str, str] | None:
 
 
 def read_password(connection: Connection) -> SecretStr | None:
-    """Return the password of this role's user mapping. A superuser without one gets that of another role."""
+    """Return the password in this role's postgres_fdw user mapping for reading cold rows, or None.
+
+    A superuser without a mapping gets the password of another role.
+    """
     password = fetch_value(connection, _PASSWORD)
     return SecretStr(password) if password else None
 
@@ -105,15 +117,18 @@ def ensure_server(connection: Connection, endpoint: LakeEndpoint) -> None:
 
 
 def token_table(dataset: str) -> str:
-    """Return the name of the table that holds a dataset's access token for the lake service.
+    """Return the name of the table that holds the access token with which a dataset's views read cold rows.
 
-    This table is replaced together with the cold table, so new views get a new token.
+    The table is recreated together with the dataset's foreign table, so new views get a new token.
     """
     return f"tiering_cold.{dataset} token"
 
 
 def create_token_table(connection: Connection, dataset: str, *, is_secured: bool) -> None:
-    """Create an empty token table. `is_secured` says whether the dataset has row-level security."""
+    """Create the empty table for the token with which a dataset's views read cold rows.
+
+    `is_secured` says whether the dataset uses row-level security, which is then enabled on this table too.
+    """
     create = "CREATE TABLE {0} (token uuid PRIMARY KEY); ALTER TABLE {0} ALTER token SET STATISTICS 0"
     execute_format(connection, create, token_table(dataset))
     # Otherwise `pg_read_all_data` may read all rows anyway, and row-level security would make its pg_dump fail.
@@ -122,18 +137,20 @@ def create_token_table(connection: Connection, dataset: str, *, is_secured: bool
 
 
 def ensure_token(connection: Connection, dataset: str) -> None:
-    """Fill a token table that is new, or was restored without its data."""
+    """Generate the access token for reading a dataset's cold rows, if its token table is empty."""
     insert = "INSERT INTO {0} SELECT gen_random_uuid() WHERE NOT EXISTS (TABLE {0})"
     execute_format(connection, insert, token_table(dataset))
 
 
 def token_query(dataset: str) -> sql.Composed:
-    """Return the SELECT of a dataset's token."""
+    """Return the query that selects the access token for reading a dataset's cold rows."""
     return sql.SQL("SELECT min(token::text) FROM {}").format(identifier(token_table(dataset)))
 
 
 def read_token(connection: Connection, dataset: str) -> SecretStr | None:
-    """Return a dataset's token, or None if its views are suspended or from an earlier release."""
+    """Return the access token for reading a dataset's cold rows, or None if its views are suspended or predate
+    tokens.
+    """
     if not relation_exists(connection, token_table(dataset)):
         return None
     token = fetch_value(connection, token_query(dataset))

@@ -1,9 +1,10 @@
 """Install the triggers that check writes to already moved time ranges, and record which ranges have moved.
 
-Such writes are called late rows, and go to the late partition. The triggers are defined in sql/late_writes.sql.
+Such writes are called late rows, and land in the table's default partition. The triggers are defined in
+`sql/late_writes.sql`.
 
-The moved ranges are the body of a function, `tiering.moved_<dataset>()`, rather than rows. The triggers' conditions
-therefore see them in every isolation level, and without a query. Functions join the caller's transaction.
+The moved ranges are stored as the body of the function `tiering.moved_<dataset>()`, instead of in a table. The trigger
+conditions therefore see them at every isolation level, without a query. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -49,12 +50,15 @@ _IS_RECORDED = """SELECT FROM tiering.late_rule WHERE dataset = %(dataset)s
 
 
 def bypass_guard(connection: Connection) -> None:
-    """Bypass the late-row triggers for the rest of the transaction, so that writes do not consult moved rows."""
+    """Turn off, for the rest of the transaction, the triggers that check writes against already moved rows."""
     execute(connection, "SET LOCAL tiering.late = 'replace'")
 
 
 def install(connection: Connection, dataset: Dataset, columns: Sequence[Column], *, has_warm: bool) -> None:
-    """Create or update the functions, the dataset's rule and its triggers. Locks no table if they are current."""
+    """Install or update the triggers and functions that check a dataset's writes to already moved time ranges.
+
+    No table is locked if everything is already up to date.
+    """
     script = tiering.sql.read("statements") + tiering.sql.read("late_writes")
     if partitions.read_comment(connection, "tiering.late_rule") != (version := _digest(script)):
         execute(connection, script)
@@ -147,7 +151,7 @@ def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> No
 
 
 def drop_triggers(connection: Connection, table: str) -> None:
-    """Drop our triggers from a late partition, without making its users wait."""
+    """Drop Tiering's triggers from a table's default partition, blocking the application as briefly as possible."""
     statement = "SELECT tgname FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND starts_with(tgname, %s)"
     if triggers := fetch(connection, statement, (regclass(table), TRIGGER_PREFIX)):
         lock_briefly(connection, table)
@@ -166,7 +170,10 @@ def multirange(ranges: Collection[Bounds]) -> sql.Composed:
 
 
 def _change_moved_ranges(connection: Connection, dataset: str, operator: str, ranges: Collection[Bounds]) -> None:
-    """Add ranges to the moved ones (`+`), subtract them (`-`), or keep only them (`*`)."""
+    """Update the set of time ranges that the triggers treat as moved.
+
+    `operator` is `+` to add `ranges`, `-` to remove them, or `*` to keep only the overlap with them.
+    """
     take_advisory_lock(connection, Lock.MOVED_RANGES.format(dataset))
     function = _moved_function(dataset)
     exists = fetch_value(connection, "SELECT to_regprocedure(%s) IS NOT NULL", (function.as_string(connection),))
@@ -181,10 +188,10 @@ def _change_moved_ranges(connection: Connection, dataset: str, operator: str, ra
 
 
 def add_units(connection: Connection, dataset: Dataset, ranges: Collection[Bounds], source: str = "") -> None:
-    """Record, for the late-row triggers, that these time ranges have left the hot tier.
+    """Record that these time ranges have left the hot tier, so that triggers start to check writes to them.
 
-    `source` is the partition that has just been sealed, if any. Without it, ranges that are already recorded are
-    skipped.
+    `source` is the partition that was just detached for the move, if any. Without it, ranges that are already recorded
+    are skipped.
     """
     if not partitions.relation_exists(
         connection, "tiering.late_unit"
@@ -214,7 +221,9 @@ def add_units(connection: Connection, dataset: Dataset, ranges: Collection[Bound
 
 
 def remove_unit(connection: Connection, unit: Unit) -> None:
-    """Remove a unit's time range from the moved ranges, because the range now has a hot partition."""
+    """Tell the triggers that a time range is no longer moved, because it has a partition in the application's table
+    again.
+    """
     if partitions.relation_exists(connection, "tiering.late_unit") and execute(
         connection,
         "DELETE FROM tiering.late_unit WHERE dataset = %s AND begin_at >= %s AND end_at <= %s",
@@ -227,7 +236,10 @@ def remove_unit(connection: Connection, unit: Unit) -> None:
 
 
 def record_unused_columns(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
-    """Record the columns that are NULL, or have their initial default, in every row of a unit's sealed partition."""
+    """Record which columns are unused (always NULL or their initial default) in a partition that is being moved.
+
+    A later write that replaces one of these rows can omit such columns without losing data.
+    """
     if not partitions.relation_exists(connection, "tiering.late_unit"):
         return
     columns = fetch(connection, _INITIAL, _late_and_hot_tables(connection, dataset))
@@ -243,7 +255,9 @@ def record_unused_columns(connection: Connection, table: str, unit: Unit, datase
 
 
 def record_merged_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
-    """Update a unit's list of unused columns, because the rows being merged from `table` may use some of them."""
+    """Update the record of which columns are unused in a moved time range, before the new rows in `table` are added to
+    it.
+    """
     if not partitions.relation_exists(connection, "tiering.late_unit"):
         return
     _sync_columns(connection, dataset)
@@ -257,7 +271,10 @@ def record_merged_rows(connection: Connection, table: str, unit: Unit, dataset: 
 
 
 def forget_unused_columns(connection: Connection, dataset: Dataset) -> None:
-    """Assume that all columns are in use, because the units may have rows that this database has never seen."""
+    """Clear the record of which columns are unused in a dataset's moved rows, so that all columns count as used.
+
+    This is needed when the moved data may contain rows that this database has never seen.
+    """
     statement = """UPDATE tiering.late_unit SET unused = '{}', source = NULL,
                        last_attnum = (SELECT relnatts FROM pg_class WHERE oid = %s::regclass) WHERE dataset = %s"""
     execute(connection, statement, (regclass(partitions.hot_parent(dataset)), dataset.name))
@@ -268,9 +285,10 @@ def _late_and_hot_tables(connection: Connection, dataset: Dataset) -> tuple[str,
 
 
 def _sync_columns(connection: Connection, dataset: Dataset) -> None:
-    """Record newly added columns as unused in the moved units.
+    """Record that newly added columns have no values in the rows that were already moved.
 
-    If the hot table has been recreated, as by a dump and restore, the lists of unused columns are cleared instead.
+    If the application's table has been recreated, as by a dump and restore, the record of unused columns is cleared
+    instead.
     """
     late_table, hot_table = _late_and_hot_tables(connection, dataset)
     execute(

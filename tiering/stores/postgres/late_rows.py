@@ -1,8 +1,9 @@
-"""Move rows out of the late partition, or back into it, without triggers or logical replication seeing a change.
+"""Move rows out of or back into a table's default partition, without triggers or logical replication noticing.
 
-To triggers and to logical decoding (subscribers, Debezium), the move would be a DELETE and an INSERT into an unknown
-table. Triggers are therefore disabled during the move, and if there is a logical replication slot, the tables are
-temporarily unlogged. Functions join the caller's transaction.
+The default partition, called the late partition here, receives rows that are written after their time range was moved.
+Triggers and logical decoding (subscribers, Debezium) would see such a move as a DELETE and an INSERT into an unknown
+table. Triggers are therefore disabled meanwhile, and if a logical replication slot exists, the tables are temporarily
+unlogged. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ BEFORE_INSERT_ROW = 0b111
 
 
 def has_late_rows(connection: Connection, unit: Unit, dataset: Dataset) -> bool:
-    """Return whether the dataset's late partition contains rows of a unit."""
+    """Return whether the default partition of a dataset's table contains rows in the given time range."""
     late_table = identifier(partitions.late_partition(connection, dataset))
     condition = partitions.unit_condition(unit, dataset)
     return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(late_table, condition)))
 
 
 def extract_late_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> int:
-    """Move a unit's rows from its dataset's late partition into a table that is not yet attached.
+    """Move one time range's rows from the default partition into an unattached table, and return their number.
 
-    The caller must hold an exclusive lock on the future parent (`locks.py`), or a reader could find the rows in neither
-    table. Rows committed later stay for the next run.
+    The caller must hold an exclusive lock on the table's future parent. Otherwise a reader might find the rows in
+    neither table. Rows that are committed later stay for the next run.
 
     Raises:
-        SchemaMismatch: a publication lists the late partition itself, so its subscribers would lose the rows.
+        SchemaMismatch: A publication lists the default partition itself, so its subscribers would lose the rows.
     """
     if not has_late_rows(connection, unit, dataset):
         return 0
@@ -80,11 +81,11 @@ def return_rows(
     initial: Mapping[str, str | None],
     unit: Unit | None = None,
 ) -> int:
-    """Copy a table's rows into the late partition, skipping keys that exist there. Return the number copied.
+    """Copy rows from `table` back into the application's table, skipping existing keys. Return the number copied.
 
-    `sources` maps each target column to a column of `table`. Columns that were added after these rows were written get
-    their text value from `initial`, or else their current default. If the application has recreated the partition for
-    `unit`, the rows go there instead.
+    The rows go to the default partition, or to the partition for `unit` if the application has recreated it. `sources`
+    maps each target column to a column of `table`. Columns that were added later get their value from `initial`, as
+    text, or else their current default.
     """
     if moves_by_rows(connection, dataset):
         return copy_rows_back(connection, identifier(table), dataset, sources, initial)
@@ -115,10 +116,10 @@ def return_rows(
 
 @contextlib.contextmanager
 def _without_wal(connection: Connection, late_table: str, *other_tables: str) -> Iterator[None]:
-    """Keep changes to the late partition and other tables out of the WAL, if there is a logical replication slot.
+    """Hide the block's changes to these tables from logical replication, by making the tables unlogged meanwhile.
 
-    At the end the tables are written to the WAL in full. That makes them durable again and is invisible to logical
-    decoding. It also rewrites them, which is why it is only done if there is a slot.
+    Making the tables logged again rewrites them and writes them to the WAL in full, which logical decoding ignores.
+    Because that is expensive, nothing is done unless a logical replication slot exists.
     """
     slots = "SELECT 1 FROM pg_replication_slots WHERE slot_type = 'logical' AND database = current_database() LIMIT 1"
     if not fetch(connection, slots):
@@ -133,7 +134,7 @@ def _without_wal(connection: Connection, late_table: str, *other_tables: str) ->
 
 
 def _reject_publications(connection: Connection, late_table: str) -> None:
-    """Reject publications that list the late partition: PostgreSQL cannot make a published table unlogged."""
+    """Raise SchemaMismatch if a publication lists the default partition, because it could not then be made unlogged."""
     publications = fetch(
         connection,
         """SELECT quote_ident(pubname) FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid

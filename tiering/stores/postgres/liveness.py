@@ -1,8 +1,9 @@
-"""Have the server end a session whose client has gone silent, so that its locks and its snapshot are released.
+"""Make PostgreSQL end a session whose client has stopped responding, so that its locks and snapshot are released.
 
-TCP keepalives notice neither a frozen process nor a lost client behind a proxy. Our sessions therefore have idle
-timeouts, and one thread pings those that wait for slow work elsewhere. No timeout interrupts a COPY that waits for its
-client, so each COPY has a `ServerWatchdog`. docs/reference/footprint.md lists the limits.
+TCP keepalives detect neither a frozen process nor a lost client behind a proxy. Tiering's sessions therefore have idle
+timeouts, and a background thread pings the sessions that are waiting for slow work elsewhere. No timeout interrupts a
+COPY that is waiting for its client, so each COPY has a `ServerWatchdog`. `docs/reference/footprint.md` lists the
+limits.
 """
 
 from __future__ import annotations
@@ -56,10 +57,9 @@ class _WatchedCursor(Cursor):
 
 
 class PingedConnection(Connection):
-    """A connection that another thread may ping.
+    """A psycopg2 connection that a background thread pings, so that the server's idle timeout does not end it.
 
-    psycopg2 serializes statements. The lock here keeps a ping from interrupting a COPY, and from beginning a new
-    transaction just after a commit.
+    A lock keeps a ping from interrupting a COPY, and from starting a new transaction just after a commit.
     """
 
     def __init__(self, dsn: str) -> None:
@@ -184,14 +184,15 @@ def _select_limit(seconds: int) -> str:
 
 
 def limit_blocking(connection: Connection, *, lock_timeout_ms: int | None = None, may_wait: bool = True) -> None:
-    """Make the server end this transaction if the client is silent for `BLOCKING_SILENCE_SECONDS`.
+    """Make PostgreSQL end this transaction quickly if this process stops responding.
 
     Call this before taking a lock that blocks the application.
 
     Args:
-        connection: not in autocommit mode.
-        lock_timeout_ms: also limit its waits for locks, in the same round trip.
-        may_wait: if false, it is not pinged either, so that not even a hung store makes a live client hold its locks.
+        connection: A connection that is not in autocommit mode.
+        lock_timeout_ms: If given, also set `lock_timeout` for the transaction.
+        may_wait: Whether to keep the transaction alive with pings. If false, the server also ends it when this process
+            is merely waiting for another system.
     """
     statement = _select_limit(BLOCKING_SILENCE_SECONDS)
     if lock_timeout_ms is not None:
@@ -204,7 +205,10 @@ def limit_blocking(connection: Connection, *, lock_timeout_ms: int | None = None
 
 
 def hold_session(connection: Connection, limit_seconds: int = SILENCE_SECONDS) -> None:
-    """Prepare a connection for a session lock or a temporary slot. It stays in autocommit mode until it is released."""
+    """Prepare a connection to hold a session-level lock or a temporary replication slot.
+
+    The connection switches to autocommit, and the server ends it if this process is silent for `limit_seconds`.
+    """
     assert isinstance(connection, PingedConnection)
     connection.autocommit = True
     connection._holds_session = True
@@ -223,7 +227,7 @@ def release_session(connection: Connection) -> None:
 
 
 def watch_copy(connection: Connection) -> AbstractContextManager[None]:
-    """Have the server end the COPY in the body if this process goes silent."""
+    """Return a context manager in which PostgreSQL ends a running COPY if this process stops responding."""
     return watch_program(connection, "")
 
 
@@ -238,7 +242,7 @@ def watch_program(connection: Connection, application_name: str) -> AbstractCont
 
 
 class _Pinger:
-    """The pinged connections of this process, and the thread that runs while there are any."""
+    """Runs the background thread that pings this process's PostgreSQL connections, as long as any are open."""
 
     def __init__(self) -> None:
         self.reset()

@@ -1,7 +1,8 @@
-"""Lock a partitioned table exclusively while its partitions change, blocking its users as briefly as possible.
+"""Lock a partitioned table exclusively while its partitions change, blocking the application as briefly as possible.
 
-ATTACH PARTITION needs only a weaker lock, but a running statement keeps the set of partitions that it started with. An
-INSERT would be routed to the late partition and rejected there; a SELECT, UPDATE or DELETE would miss the moved rows.
+ATTACH PARTITION itself needs only a weaker lock, but a running statement keeps the set of partitions that it started
+with. An INSERT would be routed to the default partition and rejected there. A SELECT, UPDATE or DELETE would miss the
+moved rows.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tiering.stores.postgres.partitions import regclass
 _PAUSE_SECONDS = 0.01
 
 BRIEF_MS = 40
-"""The longest that `lock_briefly` makes an application queue behind it."""
+"""How many milliseconds the application's statements may be blocked by one attempt to lock its table."""
 
 
 def lock_exclusively(connection: Connection, *tables: str) -> None:
@@ -40,9 +41,10 @@ def lock_exclusively(connection: Connection, *tables: str) -> None:
 
 
 def lock_briefly(connection: Connection, *tables: str) -> None:
-    """Lock an application's tables like `lock_exclusively`, but wait at most `BRIEF_MS` in each attempt.
+    """Take ACCESS EXCLUSIVE locks on the application's tables, retrying with very short timeouts to avoid blocking it.
 
-    Further locks of the transaction time out as quickly. The caller must not wait for anything else before it commits.
+    Later locks in the same transaction time out just as quickly. The caller must not wait for anything else before it
+    commits.
     """
     limit_blocking(connection, may_wait=False)
     for table in tables:  # blocks no reader or writer, and queues long enough for autovacuum to yield
@@ -97,6 +99,8 @@ def _lock_holders(connection: Connection, tables: Sequence[str]) -> set[tuple[st
 
 
 def block_unit_changes(connection: Connection) -> None:
-    """Keep the ledger's units and read copies from changing until the transaction ends."""
+    """Prevent changes to the records of where time ranges and their temporary copies are stored, until the transaction
+    ends.
+    """
     limit_blocking(connection)
     execute(connection, "LOCK TABLE tiering.rehydrated, tiering.unit IN SHARE MODE")

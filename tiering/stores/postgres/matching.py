@@ -1,7 +1,8 @@
-"""Compare rows from the lake with those of a table, and send PostgreSQL only the rows that could be equal.
+"""Compare rows from Parquet files with the rows of a PostgreSQL table, sending the server only likely matches.
 
-Only PostgreSQL knows when two values are equal: 1.0 and 1.00, -0 and 0, or two spellings under a collation. But for
-most types, equal values have the same bytes, so a hash of those columns rules out nearly all other rows beforehand.
+Only PostgreSQL can decide whether two values are equal, such as 1.0 and 1.00, or two spellings under a collation. For
+most types, however, equal values have identical bytes, so hashing those columns rules out nearly all other rows in
+advance.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from tiering.stores.postgres.fingerprint import hash_keys
 from tiering.stores.postgres.partitions import regclass
 
 POSITION = Column("tiering position", "bigint", Kind.INT8)
-"""Numbers the rows that are sent to PostgreSQL, which does not keep their order."""
+"""An extra column that numbers the rows sent to PostgreSQL, so that their original order can be restored."""
 
 CHUNK_BYTES = 8 << 20
 
@@ -65,13 +66,15 @@ def read_row_filter(
 
 
 def with_positions(batch: pa.RecordBatch, first_position: int = 0) -> pa.RecordBatch:
-    """Append the column POSITION."""
+    """Return the batch with an extra column that numbers its rows, starting at `first_position`."""
     positions = np.arange(first_position, first_position + batch.num_rows, dtype=np.int64)
     return batch.append_column(POSITION.name, numeric_array(positions))
 
 
 def mentions_name(expression: str, name: str) -> bool:
-    """Return False only if an SQL expression cannot refer to a column by this name."""
+    """Return whether an SQL expression might refer to the column `name`. The test is textual, so only False is
+    certain.
+    """
     spelling = re.escape(name.replace('"', '""'))
     return re.search(rf'(?<!\w){spelling}(?!\w)|U&"', expression, re.IGNORECASE) is not None
 

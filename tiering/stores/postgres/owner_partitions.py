@@ -42,9 +42,9 @@ def referenced_tables(connection: Connection, table: str) -> list[str]:
 
 
 def fence_version(connection: Connection, table: str) -> str | None:
-    """Return the version of the trigger that blocks writes to a sealed table, or None if there is no trigger.
+    """Return the version (`xmin`) of the trigger that makes a table read-only during a move, or None if there is none.
 
-    The version changes whenever the block is lifted for a deletion.
+    The version changes whenever the trigger is lifted temporarily for a deletion.
     """
     statement = "SELECT xmin::text FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND tgname = 'sealed_rows'"
     version: str | None = fetch_value(connection, statement, (regclass(table),))
@@ -118,7 +118,7 @@ def conflicting_jobs(connection: Connection, table: str) -> Iterator[tuple[str, 
 
 
 def is_hypertable(connection: Connection, table: str) -> bool:
-    """Return whether the tables that inherit from a table are TimescaleDB's chunks."""
+    """Return whether a table is a TimescaleDB hypertable."""
     return bool(_query_timescale_view(connection, table, "1", "hypertables"))
 
 

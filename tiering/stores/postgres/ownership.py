@@ -68,9 +68,10 @@ def find_reserved_names(connection: Connection) -> list[str]:
 
 
 def create_schemas(connection: Connection) -> None:
-    """Create any missing shared schemas and the staging schema, with a comment that marks them as Tiering's.
+    """Create the schemas `live`, `warm`, `hot` and `tiering_stage` if missing, with a comment that marks them as
+    Tiering's.
 
-    The comment on the staging schema also shows that this installation marks its schemas.
+    The comment on `tiering_stage` also shows that this installation is recent enough to mark its schemas.
     """
     for schema in (*SHARED_SCHEMAS, _STAGE_SCHEMA):
         if not fetch(connection, "SELECT FROM pg_namespace WHERE nspname = %s", (schema,)):
@@ -79,7 +80,7 @@ def create_schemas(connection: Connection) -> None:
 
 
 def list_foreign_schemas(connection: Connection) -> list[str]:
-    """List the shared schemas that existed before Tiering was installed.
+    """List which of the schemas `live`, `warm` and `hot` existed before Tiering was installed.
 
     The list is empty for installations by earlier releases, which did not record this.
     """

@@ -42,7 +42,7 @@ _POWERS_OF_TEN = np.array([10**i for i in range(19)], np.int64)
 # Division is the most expensive step in decoding numerics, so quotients are precomputed or found by multiplication.
 _SCALED_MAX = np.array([(10**18 - 1) // 10**i for i in range(19)], np.int64)
 _INVERSE = np.array([-(-(2**32) // 10**i) for i in range(4)], np.int64)
-"""(group * _INVERSE[i]) >> 32 equals group // 10**i for every four-digit group."""
+"""Multipliers that replace a division: `(n * _INVERSE[i]) >> 32` equals `n // 10**i` for every four-digit `n`."""
 
 
 @compiled_inline
@@ -131,9 +131,10 @@ def _read_int(at, length):
 def _decode_cells(
     at, end, top, left, count, across, wire, scale, slot, values, extra, valid, heap, special, state, limbs
 ):
-    """Decode consecutive values: the fields of a row if `across` is 1, the elements of an array if it is 0.
+    """Decode `count` consecutive values from a binary COPY stream into the column buffers.
 
-    Returns the address after them, or a negated failure reason.
+    If `across` is 1, the values are the fields of one row. If it is 0, they are the elements of an array. Return the
+    address after the values, or a negative error code.
     """
     for i in range(count):
         row = top + i * (1 - across)
@@ -204,7 +205,7 @@ def _decode_cells(
 
 @compiled
 def _decode_segment(at, end, count, is_array, wire, scale, slot, values, extra, valid, heap, special, state, limbs):
-    """Decode a segment, which packs `count` rows into one.
+    """Decode one row of a compressed warm table (a segment), which holds `count` original rows.
 
     Each field is either an array of `count` values, or a single value that all the rows share.
     """
@@ -230,10 +231,12 @@ def _decode_segment(at, end, count, is_array, wire, scale, slot, values, extra, 
 
 @compiled
 def decode_rows(source, state, is_array, wire, scale, slot, values, extra, valid, heap, special, limbs):
-    """Receive and decode rows until the batch is full or the stream ends. `state` persists between calls.
+    """Receive rows from a binary COPY stream and decode them into column buffers, until these are full or the stream
+    ends.
 
-    If `is_array` is not empty, each row of the stream is a segment, whose first field is its number of rows. A row that
-    does not fit in the heap stays pending, and the caller takes the batch or grows the heap.
+    `state` persists between calls. If `is_array` is not empty, each received row packs several original rows, and its
+    first field is their number. A row that does not fit into `heap`, the buffer for variable-length values, stays
+    pending. The caller must then empty or enlarge that buffer.
     """
     capacity = values.shape[1]
     has_segments = is_array.size > 0
@@ -317,7 +320,8 @@ def _bytes_equal(a, b, length):
 
 @compiled
 def encode_words(heap, starts, lengths, valid, count, codes, table, words, word_ends, usage):
-    """Encode values with a growing dictionary. Return False if it is full; the codes are then invalid.
+    """Dictionary-encode a text column into `codes`, adding new values as needed. Return False if the dictionary is
+    full.
 
     `table` is an open-addressing hash table of size 2**n that holds code + 1. `words` and `word_ends` hold the
     dictionary, and `usage` is [word count, byte count].

@@ -18,11 +18,11 @@ from tiering.stores.postgres.copy.receive import MESSAGE, free_message, next_mes
 # Wire formats of values.
 PUT_1, PUT_2, PUT_4, PUT_8, PUT_NUMERIC, PUT_BYTES, PUT_JSONB = range(7)
 NUMERIC_BYTES_MAX = 8 + 2 * 12
-"""Wire size of a numeric of up to 38 digits: the header and at most 11 groups."""
+"""The largest size of a numeric with up to 38 digits in PostgreSQL's binary format."""
 
 GROUPS_MAX = 12
 DIGITS_SIZE = GROUPS_MAX + 4
-"""Size of the scratch array for splitting a number: its groups, followed by the four limbs of the remainder."""
+"""The length of the work array for converting a decimal: its base-10000 digits, plus four 32-bit words."""
 
 SPECIAL = 2
 BUFFER, LENGTH, BYTES = range(3)
@@ -117,7 +117,10 @@ def _put_numeric(address, value, high, state, scale, digits):
 
 @compiled_allocating
 def encode_rows(encodings, scale, values, extra, state, out):
-    """Encode all rows of a matrix and return the byte count. `out` must be large enough for the worst case."""
+    """Encode column values as rows in PostgreSQL's binary COPY format, and return the number of bytes written.
+
+    `out` must be large enough for the worst case.
+    """
     begin = np.int64(out.ctypes.data)
     address = begin
     digits = np.zeros(DIGITS_SIZE, np.int64)

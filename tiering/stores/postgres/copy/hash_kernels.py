@@ -1,5 +1,5 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels that compute PostgreSQL's extended (64-bit, seeded) hashes over the columns of a `Matrix`.
+"""Numba functions that reproduce PostgreSQL's seeded 64-bit hashes, for computing table checksums outside the database.
 
 Most values are only a few bytes long. These are packed into three words each and hashed with SIMD instructions. Long
 strings, long numbers, NaN and zero are hashed individually. `stores/postgres/fingerprint.py` has the SQL expression
@@ -24,7 +24,7 @@ _PRESENT = 1
 _SPECIAL = 2
 _NAN = 0xC000
 _LONG = 0
-"""In place of a length, marks a value that is hashed individually."""
+"""The length that marks a value as unsuitable for vectorized hashing, so that it is hashed individually."""
 
 _INVERSE_10_000 = -(-(2**40) // 10_000)
 """(n * _INVERSE_10_000) >> 40 equals n // 10,000 for every n below 10**8."""
@@ -32,7 +32,10 @@ _INVERSE_10_000 = -(-(2**40) // 10_000)
 
 @compiled
 def _hash_numeric(version, low, high, state, scale, digits, packed, seed):
-    """Hash the base-10000 groups and XOR the weight. NaN hashes to the seed, and zero to the seed minus one."""
+    """Hash a decimal as PostgreSQL's `hash_numeric_extended` does: hash its base-10000 digits, then XOR their weight.
+
+    NaN hashes to the seed, and zero to the seed minus one.
+    """
     if state == _SPECIAL:
         return seed
     count, weight, negative = split_decimal(low, high, scale, digits)
@@ -58,14 +61,17 @@ def _swap_bytes(value, size):
 
 @compiled_inline
 def _split_groups(eight_digits):
-    """Pack the two base-10000 groups of a number below 10**8 into 32 bits, highest first."""
+    """Split a number below 10**8 into two base-10000 digits, and pack them into 32 bits with the higher digit first."""
     upper = (eight_digits * uint64(_INVERSE_10_000)) >> uint64(40)
     return upper | (eight_digits - upper * uint64(10_000)) << uint64(16)
 
 
 @compiled
 def _pack_numerics(version, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
-    """Pack each number's base-10000 groups into words, highest first. Zero, and more than four groups, are `_LONG`."""
+    """Prepare decimals for vectorized hashing, by packing their base-10000 digits into 32-bit words.
+
+    Zero, and numbers with more than four such digits, are marked to be hashed individually.
+    """
     factor = uint64(10 ** (-scale % 4))
     magnitude_max = uint64(10**16) // factor
     top_weight = 3 - (scale + 3) // 4
@@ -91,7 +97,7 @@ def _pack_numerics(version, scale, values, extra, state, seeds, lengths, words, 
 
 @compiled
 def _pack_bytes(address, length):
-    """Pack a short string into zero-padded words."""
+    """Pack a short byte string into two zero-padded 64-bit integers, for vectorized hashing."""
     low = uint64(0)
     high = uint64(0)
     for i in range(min(length, 8)):
@@ -103,7 +109,10 @@ def _pack_bytes(address, length):
 
 @compiled
 def _pack_column(version, kind, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
-    """Pack a column's values into words. Nulls and values that are too long are marked `_LONG`."""
+    """Prepare a column for vectorized hashing, by packing each value into three 32-bit words.
+
+    Nulls and values that do not fit get the length `_LONG`.
+    """
     if kind == HASH_NUMERIC:
         _pack_numerics(version, scale, values, extra, state, seeds, lengths, words, own_seeds, weights)
         return
@@ -151,7 +160,7 @@ def _hash_vectorised(lengths, words, seeds, weights, hashes):
 
 @compiled
 def _hash_long(version, kind, scale, values, extra, state, seeds, lengths, digits, packed, hashes):
-    """Hash the values that were too long to pack."""
+    """Hash, one by one, the values of a column that are too long for vectorized hashing."""
     for row in range(values.size):
         if lengths[row] == _LONG and state[row] != 0:
             value = values[row]
@@ -175,7 +184,10 @@ def _hash_signs(values, extra, state, hashes):
 
 @compiled_allocating
 def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts, sums):
-    """Add a matrix's rows to the counts and hash sums of its columns, and return the hashes of their keys."""
+    """Add a batch of rows to a running table checksum, and return the hash of each row's key.
+
+    `counts` accumulates each column's number of non-null values, and `sums` the sum of their hashes.
+    """
     digits = np.zeros(DIGITS_SIZE, np.int64)
     packed = np.zeros(GROUPS_MAX, np.int16)
     rows = values.shape[1]

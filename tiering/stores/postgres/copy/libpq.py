@@ -54,7 +54,9 @@ class CopyStream:
         self.is_done = False
 
     def source(self) -> Any:
-        """Return the `source` array for the kernels in `receive.py`."""
+        """Return an array with the addresses of libpq's functions and connection, so that Numba code can read the
+        stream.
+        """
         slots = np.zeros(receive.SOURCE_SIZE, np.int64)
         for slot, function in _KERNEL_FUNCTIONS.items():
             slots[slot] = ctypes.cast(function, ctypes.c_void_p).value or 0
@@ -168,9 +170,10 @@ def open_copy_stream(
 
 
 def prepare_session(connection: Connection, *, keeps_times: bool = False) -> None:
-    """Fix the settings that affect the text form of values: exact, in UTC, and the same on every server.
+    """Set the session's output formats so that values are converted to text exactly, in UTC, and alike on every server.
 
-    `keeps_times` is for writing binary rows. Only the table's constraints then depend on the time zone.
+    With `keeps_times`, the time zone and date style are left unchanged. Use this when writing binary rows, where these
+    settings only affect the table's constraints.
     """
     settings = {name: SESSION_SETTINGS[name] for name in _TEXT_SETTINGS} | {"lc_monetary": "C"}
     if keeps_times:

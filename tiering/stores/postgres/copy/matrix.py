@@ -24,15 +24,17 @@ from tiering.stores.postgres.copy.decode import UNIX_TO_PG_DAYS, UNIX_TO_PG_MICR
 NULL = 0
 PRESENT = 1
 SPECIAL = 2
-"""Cell states. SPECIAL is a numeric NaN or infinity, whose value is the numeric's sign word."""
+"""The state of a value that is a numeric NaN or infinity. The value then holds PostgreSQL's sign field for it."""
 
 
 class ColumnMatrix:
-    """A batch's columns as integers. Keeps alive the Arrow buffers that its addresses point to.
+    """The columns of an Arrow batch as integer arrays, for the compiled functions that encode and hash rows.
+
+    Strings are represented by their addresses, so this object keeps the Arrow buffers alive.
 
     Raises:
-        SchemaMismatch: a column is missing or its type does not match its kind.
-        CorruptCopy: `_exact` contains something that no export writes.
+        SchemaMismatch: A column is missing, or has the wrong Arrow type.
+        CorruptCopy: The column `_exact`, which holds special values such as infinity, is malformed.
     """
 
     def __init__(self, batch: pa.RecordBatch, columns: Sequence[Column]) -> None:
@@ -127,7 +129,9 @@ class ColumnMatrix:
         return (data.address if data is not None else 0) + offsets[:-1], np.diff(offsets)
 
     def _fill_exact(self, columns: Sequence[Column], exact: pa.Array) -> None:
-        """Write the values of `_exact` into their cells."""
+        """Fill in the special values, such as NaN and infinite dates, that the batch stores as JSON in its `_exact`
+        column.
+        """
         if isinstance(exact, pa.DictionaryArray):
             exact = decode_dictionary(exact)
         indices = {c.name: i for i, c in enumerate(columns)}

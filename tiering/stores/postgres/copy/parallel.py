@@ -47,23 +47,25 @@ def read_parallel(
     scratch: Path | None = None,
     wait_seconds: float = WAIT_SECONDS,
 ) -> Batches:
-    """Read a relation that does not change. Batches come in any order, and count only if the iterator ends normally.
+    """Read a PostgreSQL table as Arrow batches, over several connections. The table must not change meanwhile.
+
+    Batches arrive in any order. Discard them unless the iterator ends without an error.
 
     Args:
-        database: where the relation is.
-        relation: as in `split_relation`.
-        columns: the columns to read, in order.
-        subject: for errors and progress.
-        through: a subquery of the relation's table that includes `ctid`, to read in its place.
-        arrays: as in `read_batches`.
-        readers: the maximum connections; small tables use one. Two cores need three to stay busy.
-        rows_per_batch: the maximum rows per batch.
-        scratch: the directory for the rest of a piece that the consumer is too slow for.
-        wait_seconds: the age from which a piece's transaction no longer waits for the consumer.
+        database: The database that contains the table.
+        relation: The table or subquery to read, as for `split_relation`.
+        columns: The columns to read, in order.
+        subject: The name to show in errors and progress messages.
+        through: A subquery on the same table to read instead. It must include `ctid`.
+        arrays: For a compressed warm table, the columns that are stored as arrays. See `read_batches`.
+        readers: The maximum number of connections. Small tables use one. It takes three to keep two cores busy.
+        rows_per_batch: The maximum number of rows per batch.
+        scratch: The directory in which rows are buffered if the consumer is too slow.
+        wait_seconds: How long a read transaction may wait for the consumer before its rows are buffered on disk.
 
     Raises:
-        CommitConflict: the table changed meanwhile.
-        TieringError: the first error of any reader, as for `read_batches`.
+        CommitConflict: The table changed during the read.
+        TieringError: One of the readers failed.
     """
     split = split_relation(database, relation, subject, readers=readers)
     readers = min(readers, len(split.pieces))
@@ -87,7 +89,7 @@ def read_parallel(
 
 
 class _Readers:
-    """Threads that each take the next piece, and hand its batches to one consumer."""
+    """A pool of threads that read page ranges of a table in parallel, and pass the batches to a single consumer."""
 
     def __init__(
         self,
@@ -106,7 +108,9 @@ class _Readers:
         self._threads = [threading.Thread(target=self._read_pieces, name="read", daemon=True) for _ in range(count)]
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Yield batches until each thread has sent None; raise the first error."""
+        """Start the reader threads, and yield their batches until all have finished. Raise the first error of any
+        thread.
+        """
         for thread in self._threads:
             thread.start()
         try:
@@ -139,9 +143,9 @@ class _Readers:
             return
 
     def _send_through_file(self, batches: Iterable[pa.RecordBatch]) -> None:
-        """Buffer the rest of a piece in a temporary file, and then send its batches to the consumer.
+        """Buffer the remaining batches of a page range in a temporary file, and then send them to the consumer.
 
-        This lets the piece's transaction end without waiting for a slow consumer.
+        This lets the read transaction end without waiting for a slow consumer.
         """
         try:
             with tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-piece-") as file:
@@ -162,7 +166,7 @@ class _Readers:
 
 
 def _serialize(batch: pa.RecordBatch) -> pa.Buffer:
-    """Write a batch as a stream of its own, because the next one may have other dictionaries, or none."""
+    """Serialize a batch as a complete Arrow IPC stream, because different batches may use different dictionaries."""
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, batch.schema) as writer:
         writer.write_batch(batch)

@@ -32,7 +32,7 @@ DICTIONARY_WORDS_MAX = 1 << 15
 _DICTIONARY_BYTES_MAX = 1 << 21
 _HEAP_BYTES = 1 << 20
 _CELLS_MAX = 1 << 20
-"""Values per batch, which limits the rows of a table with many columns."""
+"""The maximum number of values (rows times columns) per batch, so that wide tables get fewer rows per batch."""
 _SPECIALS_MAX = 8_192
 _SEGMENT_ROWS_MAX = 1_024
 
@@ -55,7 +55,7 @@ def quote_relation(relation: Relation) -> sql.Composable:
 
 
 def select_list(columns: Sequence[Column]) -> sql.Composable:
-    """Return the select list for COPY, with EXACT_TEXT columns cast to text."""
+    """Return the SELECT list for a COPY. Columns whose type Tiering stores as text, such as JSON, are cast to text."""
     return sql.SQL(", ").join(
         text_expression(c) if c.kind is Kind.EXACT_TEXT else sql.Identifier(c.name) for c in columns
     )
@@ -82,23 +82,23 @@ def read_batches(
     rows_per_batch: int = ROWS_PER_BATCH,
     subject: str = "",
 ) -> Iterator[pa.RecordBatch]:
-    """Read a relation as Arrow batches with `batch_schema`. Repetitive text is dictionary-encoded.
+    """Read a PostgreSQL table or query as Arrow batches, using binary COPY. Repetitive text is dictionary-encoded.
 
     Args:
-        connection: used exclusively by this iterator, and closed if it fails or is abandoned.
-        relation: a table, a view, or a parenthesised subquery with an alias.
-        columns: the columns to read, in order.
-        where: a condition without parameters, such as a ctid range.
-        arrays: for a relation of segments, the columns that are arrays of `row_count` values. Each other column has
-            one value for all of a segment's rows.
-        rows_per_batch: the maximum rows per batch; wide rows give smaller batches.
-        subject: for error messages; defaults to the relation.
+        connection: A connection for this iterator alone. It is closed if the iterator fails or is abandoned.
+        relation: A table, a view, or a parenthesized subquery with an alias.
+        columns: The columns to read, in order.
+        where: A condition without parameters, such as a range of `ctid`.
+        arrays: For a compressed warm table, the columns that are arrays of `row_count` values. Each other column holds
+            one value that those rows share.
+        rows_per_batch: The maximum number of rows per batch. Wide rows give smaller batches.
+        subject: The name to show in error messages. The default is the relation.
 
     Raises:
-        StoreUnavailable: the connection broke.
-        SchemaMismatch: a value does not fit its column.
-        CorruptCopy: the stream is malformed or rows are missing.
-        TieringError: any other server error.
+        StoreUnavailable: The connection broke.
+        SchemaMismatch: A value does not fit its column.
+        CorruptCopy: The stream is malformed, or rows are missing.
+        TieringError: The server reported any other error.
     """
     condition = sql.SQL(" WHERE {}").format(where) if where is not None else sql.SQL("")
     statement = sql.SQL("COPY (SELECT {}{} FROM {}{}) TO STDOUT (FORMAT binary)").format(
@@ -110,7 +110,7 @@ def read_batches(
 
 
 class _Dictionary:
-    """The dictionary of one text column. Abandoned permanently once it is full."""
+    """Dictionary-encodes one text column while it is read. Once the dictionary is full, it is not used again."""
 
     def __init__(self) -> None:
         self.table = np.zeros(4 * DICTIONARY_WORDS_MAX, np.int32)

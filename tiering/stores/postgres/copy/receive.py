@@ -1,5 +1,5 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels that receive the messages of a COPY OUT stream from libpq.
+"""Numba functions that receive the data of a PostgreSQL `COPY TO STDOUT` directly from libpq.
 
 A `source` is an int64 array with the slots below, created by `CopyStream.source`.
 Source: https://www.postgresql.org/docs/current/libpq-copy.html#LIBPQ-COPY-RECEIVE

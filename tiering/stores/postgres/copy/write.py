@@ -52,21 +52,22 @@ _TEXT_ON_WIRE = re.compile(r"json|xml|character(\(\d+\))?")
 def write_rows(
     connection: Connection, table: Relation, columns: Sequence[Column], batches: Iterable[pa.RecordBatch]
 ) -> int:
-    """Insert batches from a lake file into a table, restoring the original values exactly, including `_exact`.
+    """Insert Arrow batches from a Parquet file into a PostgreSQL table, restoring the original values exactly.
 
-    Runs in the caller's transaction or starts one, and never commits.
+    Special values such as infinity are restored from the column `_exact`. This function uses the caller's transaction
+    or starts one, and never commits.
 
     Args:
-        connection: not in autocommit mode. It is closed on failure, which aborts its transaction.
-        table: must have `columns`, with their PostgreSQL types.
-        columns: the columns to write; others get their defaults.
-        batches: with `batch_schema` or `arrow_schema`; consumed once.
+        connection: A connection that is not in autocommit mode. It is closed on failure, which aborts its transaction.
+        table: The target table. It must have `columns`, with their PostgreSQL types.
+        columns: The columns to write. Other columns get their defaults.
+        batches: The rows, with the schema `batch_schema` or `arrow_schema`. They are iterated once.
 
     Returns:
-        The number of rows written, confirmed by the server.
+        The number of rows written, as confirmed by the server.
 
     Raises:
-        TieringError: the server rejected a row or is unreachable, or a batch does not match `columns`.
+        TieringError: The server rejected a row or is unreachable, or a batch does not match `columns`.
     """
     if all(_copies_directly(c) for c in columns):
         return _copy_in(connection, table, columns, batches)
@@ -96,7 +97,7 @@ def _copies_directly(column: Column) -> bool:
 
 
 def _staging_column(column: Column) -> Column:
-    """Return the column's definition in the staging table."""
+    """Return a column's definition for the temporary load table: unchanged, or `text` if PostgreSQL must parse it."""
     return column if _copies_directly(column) else Column(column.name, "text", Kind.TEXT, field_id=column.field_id)
 
 
@@ -162,11 +163,11 @@ def _copy_in(
 
 
 class _RowWriter:
-    """Splits one binary COPY stream, with its header and trailer, into several statements of one transaction.
+    """Sends binary COPY data as several COPY statements in one transaction, to limit the server's memory use.
 
-    PostgreSQL buffers 1,000 rows before it inserts them. Its limit in bytes counts only lines of text (`CopyFrom` in
-    copyfrom.c), so only the end of a statement bounds the memory that wide binary rows take on the server.
-    Foreign keys and statement triggers would see each part alone; staging tables have neither.
+    PostgreSQL buffers 1,000 rows before inserting them, and its byte limit only applies to the text format (`CopyFrom`
+    in copyfrom.c). With wide binary rows, only the end of a statement frees that memory. Foreign keys and statement
+    triggers would see each statement separately, but staging tables have neither.
     """
 
     def __init__(self, stream: CopyStream) -> None:
@@ -185,7 +186,7 @@ class _RowWriter:
         self._statement_bytes += size
 
     def finish(self) -> int:
-        """End the statement, and return how many rows the server has confirmed in all."""
+        """End the current COPY statement, and return the total number of rows that the server has confirmed so far."""
         self._stream.end_input()
         return self._row_count + self._stream.finish()
 
@@ -289,7 +290,9 @@ class _Chunks:
             yield item
 
     def recycle_chunk(self, chunk: Any) -> None:
-        """Return a chunk for reuse, unless it was enlarged for one row."""
+        """Make a buffer available to the reader thread again. A buffer that was enlarged for one big row is
+        replaced.
+        """
         self._free.put(chunk if chunk.size == _CHUNK_BYTES else np.empty(_CHUNK_BYTES, np.uint8))
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
-"""Describe and drop the chunks of a hypertable.
+"""Inspect and drop the chunks of a TimescaleDB hypertable.
 
-A compressed chunk has two files: its *batches* of up to 1,000 rows in an internal table, and the rows that were written
-since, which `FROM ONLY chunk` reads. An UPDATE or DELETE replaces the batches that it touches by uncompressed rows.
+A compressed chunk stores its rows in two places. An internal table holds compressed batches of up to 1,000 rows. The
+chunk's own table holds the rows written since compression, and `FROM ONLY chunk` reads just those. An UPDATE or DELETE
+replaces the batches that it touches with uncompressed rows.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ def can_drop_chunks(connection: Connection, table: str) -> bool:
 
 
 def measure_chunks(connection: Connection, chunks: Sequence[Chunk]) -> int:
-    """Return the size of some chunks with their batches and indexes."""
+    """Return the total size in bytes of TimescaleDB chunks, including their compressed data and indexes."""
     tables = [chunk.name for chunk in chunks] + list_batch_tables(chunks)
     statement = "SELECT sum(pg_total_relation_size(to_regclass(name))) FROM unnest(%s::text[]) name"
     return int(fetch_value(connection, statement, (list(map(regclass, tables)),)) or 0)
@@ -117,7 +118,7 @@ def list_batch_tables(chunks: Sequence[Chunk]) -> list[str]:
 
 
 def union_of(tables: Sequence[str], select_list: sql.Composable, *, only: bool = True) -> sql.Composed:
-    """Return a subquery over several tables. Without `only`, a chunk also yields its compressed rows."""
+    """Return a UNION ALL subquery over several tables. If `only` is false, chunks include their compressed rows too."""
     # OFFSET 0 keeps the planner from merging the branches, in which case TimescaleDB would ignore ONLY.
     select = sql.SQL("(SELECT {} FROM ONLY {} OFFSET 0)" if only else "SELECT {} FROM {}")
     selects = sql.SQL(" UNION ALL ").join(select.format(select_list, identifier(table)) for table in tables)
@@ -125,19 +126,21 @@ def union_of(tables: Sequence[str], select_list: sql.Composable, *, only: bool =
 
 
 def has_more_tuples(connection: Connection, tables: Sequence[str], count: int) -> bool:
-    """Return whether the files of some tables have more than `count` tuples, without reading the rest."""
+    """Return whether the tables together store more than `count` physical rows. The scan stops once that is known."""
     statement = sql.SQL("SELECT FROM {} OFFSET {} LIMIT 1").format(union_of(tables, sql.SQL("")), sql.Literal(count))
     return bool(fetch(connection, statement))
 
 
 def count_compressed_rows(connection: Connection, chunks: Sequence[Chunk]) -> int:
-    """Count the rows in the chunks' batches, without decompressing them."""
+    """Count the compressed rows of TimescaleDB chunks, without decompressing them."""
     batches = union_of(list_batch_tables(chunks), sql.SQL("_ts_meta_count"))
     return int(fetch_value(connection, sql.SQL("SELECT sum(_ts_meta_count) FROM {}").format(batches)) or 0)
 
 
 def estimate_compressed_rows(connection: Connection, chunk: Chunk) -> int:
-    """Like `count_compressed_rows`, from a sample of fixed size."""
+    """Estimate the number of compressed rows in a TimescaleDB chunk, by sampling about 1 MiB of its compressed
+    table.
+    """
     size_bytes = fetch_value(connection, "SELECT pg_relation_size(to_regclass(%s))", (regclass(chunk.batch_table),))
     if not size_bytes:
         return 0

@@ -1,7 +1,7 @@
-"""Copy chunks that are being moved into a compressed staging hypertable, and detect later writes to them.
+"""Copy TimescaleDB chunks that are being moved into a compressed hypertable, and detect later writes to the chunks.
 
-A compressed chunk cannot be detached. This copy takes its place in the trash, and has about its size, because
-TimescaleDB compresses the rows while it inserts them.
+A compressed chunk cannot be detached, so this copy is kept for undo in its place. The copy is about as small as the
+chunk, because TimescaleDB compresses the rows as it inserts them.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from tiering.stores.postgres.rows import transfer
 from tiering.stores.postgres.rows.catalog import schema_signature
 
 _ROW_BYTES = 100
-"""The size that a decompressed row is assumed to have, for the number of pieces."""
+"""The assumed size of a decompressed row, for deciding into how many transactions a copy is split."""
 
 _VERSION = sql.SQL("concat_ws(' ', tableoid, ctid, xmin) AS \"tiering version\"")
-"""Identifies one version of a row or batch, until its table is rewritten."""
+"""An SQL expression that identifies one version of a row or compressed batch, until the table is rewritten."""
 
 _CREATE_HYPERTABLE = """
     SELECT {}.create_hypertable({}::regclass, column_name, create_default_indexes => false,
@@ -73,7 +73,7 @@ class CompressedCopy:
         return partitions.stage_table(self.unit, "seen")
 
     def create(self, connection: Connection, chunks: Sequence[Chunk]) -> None:
-        """Create both tables, empty. The rows will be compressed as those of the chunks are."""
+        """Create the empty staging hypertable, with the chunks' compression settings, and the table of row versions."""
         self.discard(connection)
         execute_format(connection, 'CREATE TABLE {} ("tiering version" text)', self.versions_table)
         execute_format(connection, "CREATE TABLE {} (LIKE {})", self.table, partitions.sealed_parent(self.dataset.name))
@@ -86,7 +86,7 @@ class CompressedCopy:
         execute_format(connection, "ALTER TABLE {} SET ({})", self.table, options)
 
     def discard(self, connection: Connection) -> None:
-        """Drop the tables that exist."""
+        """Drop the staging hypertable and the table of row versions, if they exist."""
         for table in (self.table, self.versions_table):
             partitions.drop(connection, table)
 
@@ -118,7 +118,7 @@ class CompressedCopy:
     def has_altered_value(
         self, connection: Connection, source: sql.Composable, columns: Sequence[Column], where: sql.Composable
     ) -> bool:
-        """Return whether compression has replaced a value of `add_rows` by an equal one, such as 1.0 by 1."""
+        """Return whether compressing the copy has changed how a value is written, for example from 1.0 to 1."""
         names = [column.name for column in columns if column.kind is Kind.EXACT_TEXT]
         if not names:
             return False
@@ -129,7 +129,9 @@ class CompressedCopy:
         return bool(fetch_value(connection, statement.format(hash_sum, source, identifier(self.table), where)))
 
     def read_stamp(self, connection: Connection, chunks: Sequence[Chunk]) -> str:
-        """Return a stamp that changes if a compressed batch, a table's file or the hypertable's definition changes."""
+        """Return a string that changes whenever the chunks' compressed data, the tables' files or the hypertable's
+        definition do.
+        """
         batch_tables = list_batch_tables(chunks)
         tables = [self.table, self.versions_table, *(chunk.name for chunk in chunks), *batch_tables]
         statement = sql.SQL(
@@ -149,9 +151,10 @@ class CompressedCopy:
         return bool(fetch(connection, statement.format(identifier(self.versions_table), _uncompressed_rows(chunks))))
 
     def replace_chunks(self, connection: Connection, chunks: Sequence[Chunk], trash: str) -> None:
-        """Drop the chunks, which the caller has locked, and rename the copy to `trash`.
+        """Drop the copied chunks, and rename their copy to `trash` so that it is kept for undo. The caller locks the
+        chunks.
 
-        Rows that are missing from the copy are put back into the hypertable.
+        Rows that were written to the chunks after the copy was made are put back into the hypertable.
         """
         members = list(transfer.read_members(connection, self.dataset, ""))
         late_table = partitions.stage_table(self.unit, "new")
@@ -179,7 +182,10 @@ def _uncompressed_rows(chunks: Sequence[Chunk], column_names: Sequence[str] = ()
 
 
 def divide_chunks(connection: Connection, dataset: Dataset, chunks: Sequence[Chunk]) -> list[sql.Composable]:
-    """Return conditions that divide the rows into pieces: by segments if possible, so that no batch is cut."""
+    """Return WHERE conditions that split the chunks' rows into parts small enough to copy in one transaction each.
+
+    If possible, the rows are split by a `segmentby` column, so that no compressed batch is divided.
+    """
     row_count = count_compressed_rows(connection, chunks)
     piece_count = count_pieces(connection, row_count * _ROW_BYTES)
     if piece_count == 1:
@@ -200,7 +206,7 @@ def divide_chunks(connection: Connection, dataset: Dataset, chunks: Sequence[Chu
 def _find_segment_edges(
     connection: Connection, chunks: Sequence[Chunk], piece_rows: int
 ) -> tuple[str, list[sql.Composable]]:
-    """Return the chunks' first `segmentby` column, and its values that split them into pieces of `piece_rows`.
+    """Return the chunks' first `segmentby` column, and the values that split it into ranges of about `piece_rows` rows.
 
     Return ("", []) unless all chunks have the same first `segmentby` column.
     """
@@ -220,7 +226,9 @@ def _find_segment_edges(
 
 
 def expand_copy(connection: Connection, table: str) -> None:
-    """Replace a compressed copy by a plain table, which can be attached and altered. Other tables stay as they are."""
+    """If `table` is a hypertable, replace it with a plain table with the same rows, which can be attached and
+    altered.
+    """
     if is_hypertable(connection, table):
         plain_table = fetch_value(connection, "SELECT 'tiering_stage.plain_' || %s::regclass::oid", (regclass(table),))
         execute_format(connection, "CREATE TABLE {} AS TABLE {}", plain_table, table)

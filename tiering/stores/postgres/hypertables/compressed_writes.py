@@ -1,4 +1,4 @@
-"""UPDATE and DELETE on an owner's hypertable without decompressing more than they change.
+"""Update and delete rows in the application's compressed hypertable, while decompressing as few rows as possible.
 
 Before such a statement, TimescaleDB decompresses every batch that it cannot rule out. It understands only comparisons
 of a plain column with a constant or a stable function, and lists of values for a `segmentby` column: no join, cast or
@@ -34,9 +34,9 @@ from tiering.stores.postgres.partitions import regclass, relation_exists
 log = logging.getLogger(__name__)
 
 SINGLE_ROWS_MAX = 200
-"""The most rows that are changed with one statement each.
+"""Up to this many rows of a compressed hypertable are updated or deleted with one statement per row.
 
-More rows than this are selected in groups, by their `segmentby` values and their time range.
+Larger numbers of rows are selected in groups, by their `segmentby` values and their time range.
 """
 SMALL_HEAP_BYTES = 1 << 20
 """The size of decompressed rows below which recompression is left to the application's columnstore policy."""
@@ -77,10 +77,11 @@ def skip_invalidation(connection: Connection) -> None:
 def prepare_write(
     connection: Connection, table: str, alias: str, where: sql.Composable, key: Sequence[str]
 ) -> list[sql.Composable]:
-    """Return conditions that together include the rows which meet `where`, and lift the decompression limit.
+    """Prepare an UPDATE or DELETE on a hypertable, so that TimescaleDB decompresses only the affected batches.
 
-    Run the UPDATE or DELETE once for each, in addition to its own condition. A table without compressed chunks has the
-    single condition `true`.
+    Return simple conditions that together cover all rows that match `where`. Run the statement once per condition,
+    adding that condition to its WHERE clause. TimescaleDB's decompression limit is lifted for the transaction. For a
+    table without compressed chunks, the only condition is `true`.
     """
     if not has_compressed_chunks(connection, table):
         return [sql.SQL("true")]
