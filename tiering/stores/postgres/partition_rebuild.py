@@ -1,9 +1,9 @@
 """Recreate a partition whose rows are being moved back into the application's table.
 
-The partition is built from its parent's current definition and its own recorded definition (partition_record.py).
-
-Whatever needs a scan or a rewrite is applied to the empty stage table. Triggers, policies and grants come after the
-rows, in the transaction that attaches it. Functions join the caller's transaction.
+The partition is built from its parent's current definition, and from its own definition as recorded by
+`partition_record.py`. Anything that needs a scan or a rewrite is applied while the new table is still empty. Triggers,
+policies and grants are added after the rows, in the transaction that attaches the table. The functions run in the
+caller's transaction.
 """
 
 from __future__ import annotations
@@ -73,7 +73,9 @@ _PROTECTED_TABLES = f"""
 
 
 def upgrade_definition(partition: str, objects: Sequence[Sequence[str]]) -> PartitionDefinition:
-    """Convert the indexes, keys and grants that releases up to 0.4.0 recorded."""
+    """Convert a partition's indexes, keys and grants from the format recorded up to release 0.4.0 to the current
+    format.
+    """
     phases = {"index": RebuildPhase.EMPTY, "reference": RebuildPhase.FOREIGN_KEYS, "grant": RebuildPhase.FILLED}
     statements = []
     for kind, prefix, suffix in objects:
@@ -88,7 +90,10 @@ def _staged_name(partition: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class PartitionRebuild:
-    """Turns the table `stage` into the partition `name`. `column_names` are the hot table's, by field id."""
+    """Rebuilds a partition of the application's table, by creating the table `stage` and later attaching it as `name`.
+
+    `column_names` maps field IDs to the current column names in the application's table.
+    """
 
     dataset: Dataset
     unit: Unit
@@ -98,7 +103,9 @@ class PartitionRebuild:
     column_names: Mapping[int, str]
 
     def create(self, connection: Connection) -> None:
-        """Create the empty stage table, with its storage settings, indexes and valid constraints."""
+        """Create the empty table that will become the partition, with its storage settings, indexes and valid
+        constraints.
+        """
         parent = self.dataset.hot_table
         table = _staged_name(self.name)  # PostgreSQL names new indexes after it
         execute(connection, "SET LOCAL default_tablespace = ''")
@@ -117,7 +124,7 @@ class PartitionRebuild:
         partitions.rename_table(connection, table, self.stage)
 
     def add_foreign_keys(self, connection: Connection) -> None:
-        """Add the partition's own valid foreign keys, for the caller to validate."""
+        """Add the partition's own foreign keys as NOT VALID. The caller validates them afterwards."""
         table = _staged_name(self.name)
         partitions.rename_table(connection, self.stage, table)
         self._replay(connection, table, RebuildPhase.FOREIGN_KEYS)
@@ -175,7 +182,7 @@ class PartitionRebuild:
         self._try_each(connection, self.definition.statements_of(RebuildPhase.ATTACHED))
 
     def _define_columns(self, connection: Connection) -> sql.SQL:
-        """Define the parent's columns, in the partition's order."""
+        """Return the SQL definitions of the parent table's columns, in the order that the original partition had."""
         definitions = {}
         for name, text, is_not_null, constraint in fetch_about(connection, self.dataset.hot_table, _PARENT_COLUMNS):
             if constraint:
@@ -215,7 +222,10 @@ class PartitionRebuild:
             yield
 
     def _replay(self, connection: Connection, table: str, *phases: RebuildPhase) -> None:
-        """Run the recorded statements of these phases, temporarily giving the columns their recorded names."""
+        """Run the recorded DDL statements of the given phases on the table.
+
+        Columns that have been renamed since the statements were recorded get their old names back temporarily.
+        """
         old_names = {}
         for name, field_id in self.definition.columns:
             if self.column_names.get(field_id, name) != name:
@@ -257,7 +267,10 @@ def _rename_columns(connection: Connection, table: str, new_names: Mapping[str, 
 
 @contextmanager
 def _renaming(connection: Connection, table: str, kind: str, new_names: Mapping[str, str]) -> Iterator[None]:
-    """Rename columns or constraints, which may swap names. In the body, they have temporary names that sort first."""
+    """Rename columns or constraints by way of temporary names, so that two of them can swap names.
+
+    The temporary names are in effect during the `with` block, and sort before all other names.
+    """
     statement = f"ALTER TABLE {{}} RENAME {kind} {{}} TO {{}}"
     for number, name in enumerate(new_names):
         execute_format(connection, statement, table, sql.Identifier(name), sql.Identifier(f" tiering {number}"))

@@ -1,11 +1,12 @@
-"""Record a partition's definition before it is moved, so that partition_rebuild.py can recreate it.
+"""Record a partition's definition before it is moved, so that `partition_rebuild.py` can recreate it.
 
-The measure is `pg_dump --schema-only`, which must print the same before the move and after the return.
+The goal is that `pg_dump --schema-only` prints the same before the move and after the partition has been moved back.
 
 Rejected alternatives:
 
-- Running pg_dump: workers need not have it, and it does not tell a partition's own objects from inherited ones.
-- Keeping the emptied table: it would stop the owner from dropping the functions, types and roles that it uses.
+- Running pg_dump: workers may not have it, and it does not distinguish a partition's own objects from inherited ones.
+- Keeping the emptied table: that would stop the application from dropping the functions, types and roles that the table
+  uses.
 """
 
 from __future__ import annotations
@@ -199,7 +200,10 @@ _CONSTRAINT_NAMES = f"""SELECT p.conname, k.conname FROM {_CONSTRAINT_PAIRS}
 
 
 def read_definition(connection: Connection, partition: str, field_ids: Mapping[str, int]) -> PartitionDefinition:
-    """Describe an attached partition. `field_ids` are those of its columns, by name."""
+    """Read everything needed to recreate an attached partition, such as its indexes, constraints, triggers and grants.
+
+    `field_ids` maps the partition's column names to their permanent field IDs.
+    """
 
     def select(query: str) -> list[tuple[Any, ...]]:
         return fetch_about(connection, partition, _PARTITION + query)

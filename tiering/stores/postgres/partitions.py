@@ -1,8 +1,12 @@
-"""Create, list, seal, attach and drop a dataset's partitions in PostgreSQL. Nothing here writes rows.
+"""Create, list, attach and drop a dataset's partitions in PostgreSQL, and make them read-only. No rows are written
+here.
 
-`hot.x` is partitioned by time, `hot.x_late` is its default partition, `hot.x_sealed` holds the sealed units, and
-`warm.x` and `warm.x_packed` hold the warm ones. Each partition has a CHECK constraint on its bounds, so attaching it
-needs no scan. Functions join the caller's transaction.
+For a dataset `x`, the table `hot.x` is partitioned by time, and `hot.x_late` is its default partition. `hot.x_sealed`
+is the parent of the read-only partitions that are being moved. `warm.x` and `warm.x_packed` are the parents of the
+uncompressed and compressed warm partitions.
+
+Each partition has a CHECK constraint on its bounds, so attaching it needs no scan. The functions run in the caller's
+transaction.
 """
 
 from __future__ import annotations
@@ -40,14 +44,17 @@ pg_total_relation_size is avoided: it includes the small map files, and so stats
 
 _ROWS = """greatest(coalesce(c.reltuples / nullif(c.relpages, 0), 0)
     * pg_relation_size(c.oid) / current_setting('block_size')::integer, 0)"""
-"""The rows per page at the last ANALYZE times the present pages, as the planner estimates; 0 if never analysed."""
+"""SQL that estimates a table's row count as the planner does: rows per page at the last ANALYZE, times current pages.
+
+The result is 0 for a table that has never been analyzed.
+"""
 
 COLUMN_TYPE = """concat(
     (SELECT typnamespace::regnamespace || '.' FROM pg_type WHERE oid = atttypid
        AND typnamespace <> 'pg_catalog'::regnamespace
        AND NOT starts_with(format_type(oid, NULL), typnamespace::regnamespace || '.')),
     format_type(atttypid, atttypmod))"""
-"""The type of a row of `pg_attribute`, with its schema unless it is built in, whatever the search_path."""
+"""SQL for a column's type name from `pg_attribute`. Types that are not built in always include their schema."""
 
 NUMBERED_COLUMNS = f"""SELECT attnum, attname, {COLUMN_TYPE} AS pg_type, attnotnull FROM pg_attribute
                        WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
@@ -55,10 +62,10 @@ NUMBERED_COLUMNS = f"""SELECT attnum, attname, {COLUMN_TYPE} AS pg_type, attnotn
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """One attached partition.
+    """The name, time bounds and size of one attached PostgreSQL partition.
 
-    `begin` and `end` are None for the default partition, and datetime's extremes for an open bound. `size_bytes` is 0
-    if it was not requested or the heap has no pages.
+    `begin` and `end` are None for the default partition, and `datetime.min` or `datetime.max` for an open bound.
+    `size_bytes` is 0 if the size was not requested or the table has no pages.
     """
 
     name: str
@@ -69,7 +76,7 @@ class Partition:
 
     @property
     def is_bounded(self) -> bool:
-        """Whether it covers a finite time range, and so can be a unit."""
+        """Whether the partition covers a finite time range. Only such a partition can be moved as a whole."""
         return None not in (self.begin, self.end) and self.begin != _FIRST and self.end != _LAST
 
 
@@ -81,7 +88,7 @@ def hot_parent(dataset: Dataset) -> str:
 def column_template(connection: Connection, dataset: Dataset) -> str:
     """Return the name of a table from which to copy a dataset's columns and collations.
 
-    This is the hot table or, if that was dropped, the parent table of the sealed units.
+    This is the application's table or, if that was dropped, Tiering's table `hot.<dataset>_sealed`.
     """
     return dataset.hot_table if relation_exists(connection, dataset.hot_table) else sealed_parent(dataset.name)
 
@@ -97,37 +104,43 @@ def late_partition(connection: Connection, dataset: Dataset) -> str:
 
 
 def sealed_parent(dataset: str) -> str:
-    """Return the name of the parent of units that are being moved out of the hot tier."""
+    """Return the name of the parent table of a dataset's read-only partitions that are being moved out of the hot
+    tier.
+    """
     return f"hot.{dataset}_sealed"
 
 
 def warm_parent(dataset: str) -> str:
-    """Return the name of the parent of warm units."""
+    """Return the name of the parent table of a dataset's partitions in the warm tier."""
     return f"warm.{dataset}"
 
 
 def compressed_parent(dataset: str) -> str:
-    """Return the name of the parent of compressed warm units."""
+    """Return the name of the parent table of a dataset's compressed partitions in the warm tier."""
     return f"warm.{dataset}_packed"
 
 
 def hot_partition(unit: Unit) -> str:
-    """Return the name of a unit's table in the hot schema."""
+    """Return the name of the table in the schema `hot` that holds the rows of one time range."""
     return f"hot.{unit.dataset}_{unit.slug}" + (f"_g{unit.generation}" if unit.generation > 1 else "")
 
 
 def warm_partition(unit: Unit) -> str:
-    """Return the name of a unit's table in the warm schema."""
+    """Return the name of the table in the schema `warm` that holds the rows of one time range."""
     return f"warm.{unit.dataset}_{unit.slug}_g{unit.generation}"
 
 
 def stage_table(unit: Unit, purpose: str) -> str:
-    """Return the name of a copy in progress, unique per unit, generation and purpose."""
+    """Return the name of a work table for copying a time range's rows. It is unique per range, version and
+    `purpose`.
+    """
     return f"tiering_stage.{unit.dataset}_{unit.slug}_g{unit.generation}_{purpose}"
 
 
 def trash_table(unit: Unit, move_id: int, purpose: str) -> str:
-    """Return the name of a superseded copy during its undo window."""
+    """Return the name under which the old table of a time range is kept after a move, so that the move can be
+    undone.
+    """
     return f"tier_trash.{trash_name(unit, move_id, purpose)}"
 
 
@@ -137,16 +150,17 @@ def relation_exists(connection: Connection, table: str) -> bool:
 
 
 def existing_relations(connection: Connection, names: Sequence[str]) -> list[str]:
-    """Return the names of those relations that exist."""
+    """Return the subset of `names` that exist as tables or other relations, in their original order."""
     by_quoted = {regclass(name): name for name in names}
     statement = "SELECT t FROM unnest(%s::text[]) WITH ORDINALITY u(t, at) WHERE to_regclass(t) IS NOT NULL ORDER BY at"
     return [by_quoted[quoted] for (quoted,) in fetch(connection, statement, (list(by_quoted),))]
 
 
 def require_not_rewritten(connection: Connection, names: Sequence[str]) -> None:
-    """Raise NotFound if a partition was rewritten since the transaction's snapshot, to which it may appear empty.
+    """Raise NotFound if a partition was rewritten after the transaction's snapshot was taken, since it may then look
+    empty.
 
-    Changing a column's type rewrites a table, and so does moving late rows under logical replication (`late_rows.py`).
+    A table is rewritten when a column's type changes, or when `late_rows.py` moves rows under logical replication.
     """
     row = fetch_one(
         connection,
@@ -195,10 +209,10 @@ def child_tables(connection: Connection, parent: str) -> list[str]:
 def list_partitions(
     connection: Connection, dataset: Dataset, parent: str, name: str = "", *, with_sizes: bool = False
 ) -> list[Partition]:
-    """List a parent's partitions in time order, with the default one last; or only the one called `name`.
+    """List a table's partitions in time order, with the default partition last. With `name`, list only that partition.
 
-    Bounds come from the catalog, never from the name. Sizes take most of the time, because the server stats every file.
-    Without them no table is opened, as pg_get_expr is not given a relation.
+    The bounds are read from the catalog, never from the partition's name. `with_sizes` is much slower, because the
+    server must then open every table and stat its files.
     """
     if parent == dataset.table and not has_unit_partitions(connection, dataset):
         return []  # it moves by rows, and any partitions that it has are not units
@@ -219,15 +233,17 @@ def list_partitions(
 
 
 def list_hot_and_sealed(connection: Connection, dataset: Dataset, *, with_sizes: bool = False) -> list[Partition]:
-    """List the partitions of a dataset's hot table, and then its sealed ones."""
+    """List the partitions of the application's table, followed by the read-only partitions that are being moved out of
+    it.
+    """
     parents = (hot_parent(dataset), sealed_parent(dataset.name))
     return [part for parent in parents for part in list_partitions(connection, dataset, parent, with_sizes=with_sizes)]
 
 
 def find_partition(connection: Connection, dataset: Dataset, parent: str, unit: Unit) -> Partition | None:
-    """Find a unit's partition under a parent by its bounds, whatever its name.
+    """Find the partition of `parent` whose bounds equal the given time range, whatever its name. Return None if absent.
 
-    The expected name is tried first: listing thousands of partitions costs more than a step of a move.
+    The usual name is tried first, because listing thousands of partitions is slow.
     """
     for name in (hot_partition(unit), ""):
         for part in list_partitions(connection, dataset, parent, name):
@@ -256,7 +272,9 @@ def _parse_bounds(dataset: Dataset, bound: str, name: str) -> tuple[datetime | N
 
 
 def create_like(connection: Connection, table: str, like: str, unit: Unit, dataset: Dataset | str) -> None:
-    """Create a standalone table like `like`, with a CHECK on the unit's bounds, unless it exists."""
+    """Create a table with the same definition as `like` and a CHECK constraint for a time range, unless the table
+    exists.
+    """
     statement = "CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING IDENTITY, CHECK ({}))"
     execute_format(connection, statement, table, like, unit_condition(unit, dataset))
 
@@ -269,7 +287,7 @@ def create_partition(connection: Connection, table: str, parent: str, unit: Unit
 
 
 def attach(connection: Connection, parent: str, table: str, unit: Unit, dataset: Dataset | str) -> None:
-    """Attach a standalone table as the unit's partition. Its CHECK constraint avoids a scan."""
+    """Attach a table as the partition for a time range. The table's CHECK constraint on that range avoids a scan."""
     align_columns(connection, parent, table)
     statement = "ALTER TABLE {} ATTACH PARTITION {} FOR VALUES FROM ({}) TO ({})"
     execute_format(
@@ -283,7 +301,9 @@ def attach(connection: Connection, parent: str, table: str, unit: Unit, dataset:
 
 
 def align_columns(connection: Connection, parent: str, table: str) -> None:
-    """Match a table's columns to its future parent: add missing ones, drop expressions that the parent lacks."""
+    """Prepare a table to be attached to `parent`: add missing columns, and drop generation expressions the parent
+    lacks.
+    """
     table_columns = generated_kinds(connection, table)
     parent_columns = generated_kinds(connection, parent)
     # Only a warm table's defaults are those of older rows (lifecycle/schema/defaults.py).
@@ -302,7 +322,7 @@ def align_columns(connection: Connection, parent: str, table: str) -> None:
 
 
 def column_defaults(connection: Connection, table: str) -> dict[str, str]:
-    """Return name → SQL expression of the columns that have a default."""
+    """Return the SQL expression of each column's default, by column name. Columns without a default are omitted."""
     rows = fetch(
         connection,
         """SELECT attname, pg_get_expr(adbin, adrelid) FROM pg_attrdef
@@ -324,9 +344,10 @@ def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
 
 
 def copy_collations(connection: Connection, table: str, like: str) -> None:
-    """Give an empty table's columns the collations of the columns with the same names in another table.
+    """Give an empty table's columns the same collations as the matching columns of the table `like`.
 
-    A partition key cannot be altered. If it is text, it has ULIDs, which both collations sort alike (collations.py).
+    The partition key is skipped, because it cannot be altered. That is harmless: a text key contains ULIDs, which both
+    collations sort alike.
     """
     rows = fetch(
         connection,
@@ -350,10 +371,10 @@ def detach(connection: Connection, parent: str, table: str) -> None:
 
 
 def add_bounds_check(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> bool:
-    """Add a NOT VALID CHECK on a partition's bounds, like the one we create partitions with; False if it has one.
+    """Add a NOT VALID CHECK constraint for a partition's time range. Return False if it already has a valid one.
 
-    Without it, every attach scans the table while blocking all users of the parent. `validate_bounds`, in a separate
-    transaction, scans it without blocking them.
+    Without the constraint, attaching the partition scans it while blocking all users of the parent table. Call
+    `validate_bounds` afterwards in a separate transaction, which scans without blocking them.
     """
     patterns = [time_axis(dataset).bound_pattern(at) for at in (unit.begin, unit.end)]
     has_check = fetch_value(
@@ -371,7 +392,9 @@ def add_bounds_check(connection: Connection, table: str, unit: Unit, dataset: Da
 
 
 def validate_bounds(connection: Connection, table: str) -> None:
-    """Validate the bounds constraint with one scan, under a lock that allows reads and writes."""
+    """Validate the CHECK constraint on a partition's time range. This scans the table, but does not block reads or
+    writes.
+    """
     execute_format(connection, "ALTER TABLE {} VALIDATE CONSTRAINT tiering_bounds", table)
 
 
@@ -398,7 +421,7 @@ def rename_table(connection: Connection, table: str, new_name: str) -> None:
 
 
 def _free_index_names(connection: Connection, table: str, schema: str) -> None:
-    """Rename those indexes of a table whose names are taken in a schema, by an earlier table of the same name."""
+    """Rename any of a table's indexes whose names already exist in `schema`, so that the table can be moved there."""
     clashes = fetch(
         connection,
         """SELECT c.relname, c.oid FROM pg_index x JOIN pg_class c ON c.oid = x.indexrelid
@@ -436,7 +459,7 @@ def block_writes(connection: Connection, table: str) -> None:
 
 
 def drop(connection: Connection, table: str) -> None:
-    """Drop a table if it exists. Only the sweep may call this on a former copy of a unit."""
+    """Drop a table if it exists. An old copy of moved rows must only be dropped by the cleanup job."""
     execute_format(connection, "DROP TABLE IF EXISTS {}", table)
 
 
@@ -473,7 +496,7 @@ def unique_key_covers(connection: Connection, table: str, key: Sequence[str], *,
 
 
 def quote_name(name: str) -> str:
-    """Quote an identifier without a connection, as for a hint."""
+    """Double-quote an SQL identifier without needing a connection, for example to show it in an error message."""
     return '"' + name.replace('"', '""') + '"'
 
 
@@ -513,10 +536,10 @@ def default_partition(connection: Connection, table: str) -> str | None:
 
 
 def late_counts(connection: Connection, dataset: Dataset, edges: Sequence[datetime] = ()) -> list[tuple[datetime, int]]:
-    """Count the rows of the late partition by `period_start`, oldest first.
+    """Count the rows in a table's default partition per time period, as (period start, count), oldest first.
 
-    Rows outside the supported years (±infinity, BC, 9999 and later) belong to no unit. They never move, and every query
-    sees them.
+    Rows outside the supported years (infinity, BC, 9999 and later) are not counted. They are never moved, and every
+    query sees them.
     """
     statement = sql.SQL("SELECT {}, count(*) FROM {} WHERE {} GROUP BY 1 ORDER BY 1")
     time = sql.Identifier(dataset.time_column)

@@ -1,8 +1,8 @@
-"""Split a table that does not change into `ctid` ranges, so that no transaction lasts as long as the whole scan.
+"""Split the scan of an unchanging table into `ctid` ranges (pieces), so that each is read in a short transaction.
 
-The pieces share no snapshot. Instead, each read is followed by a comparison of the table's stamp: its file and size,
-its columns, and the version of the trigger that seals it, which every write to a sealed table must first disable or
-drop. A stage table has no such trigger, and only the holder of its move's lease writes to it.
+The transactions do not share a snapshot. Instead, each read is followed by a check that the table is unchanged. The
+check covers the table's file, size and columns, and the trigger that makes it read-only, which any writer must first
+disable or drop. Staging tables have no such trigger, but only the run that is working on their move writes to them.
 
 Source: https://www.postgresql.org/docs/release/14.0/ (TID range scans)
 """
@@ -27,12 +27,12 @@ from tiering.stores.progress import Progress
 Result = TypeVar("Result")
 
 PIECE_BYTES = 32 << 20
-"""The size of a piece, which takes about a second to read. The setting `tiering.piece_bytes` can lower it.
+"""How many bytes of a table are read per transaction, which takes about a second.
 
-That setting is a PostgreSQL parameter.
+The PostgreSQL parameter `tiering.piece_bytes` can lower this size.
 """
 LANES = 3
-"""Pieces that are read at once: as many backends as a parallel scan has by default."""
+"""How many parts of a table are read concurrently. This matches the default for a parallel scan in PostgreSQL."""
 
 _SHARED_BYTES_MIN = 1 << 19
 _INLINE_BYTES = 1_024
@@ -63,9 +63,10 @@ class DerivedRelation(Protocol):
 
 
 class DividedTable(sql.Composed):
-    """A table that is split into pieces by explicit conditions, of which each row matches exactly one.
+    """A table name, together with WHERE conditions that split the table into parts that are read separately.
 
-    This is for tables without `ctid`s, such as a compressed hypertable.
+    Each row must match exactly one condition. This is for tables that cannot be split by `ctid`, such as compressed
+    hypertables.
     """
 
     def __init__(self, table: str, conditions: Sequence[sql.Composable]) -> None:
@@ -75,7 +76,9 @@ class DividedTable(sql.Composed):
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Some rows of a table: the `condition` on its `ctid`, and the `relation` that yields them."""
+    """A part of a table that is read in one transaction: the `condition` that selects it, and a subquery for its
+    rows.
+    """
 
     condition: sql.Composable
     relation: sql.Composable
@@ -83,12 +86,13 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class SplitRelation:
-    """A relation and its pieces, of which there is at least one.
+    """A table or subquery that has been split into one or more parts (pieces), each of which is read in its own
+    transaction.
 
     Attributes:
-        table: the quoted name of the table; empty if the relation cannot be split.
-        size_bytes: the size of the table, with TOAST and without indexes.
-        has_toast_data: whether it stores values out of line.
+        table: The quoted name of the table, or empty if the relation cannot be split by `ctid`.
+        size_bytes: The size of the table, including TOAST data but not indexes.
+        has_toast_data: Whether the table stores any values out of line.
     """
 
     database: Postgres
@@ -101,7 +105,9 @@ class SplitRelation:
     has_toast_data: bool = False
 
     def require_unchanged(self, connection: Connection) -> None:
-        """Raise CommitConflict if the table has changed since it was split. Call it after reading a piece."""
+        """Raise CommitConflict if the table has changed since it was split into parts. Call this after reading each
+        part.
+        """
         if not self.stamp:
             return
         description = fetch_one(connection, _DESCRIBE, (self.table,))
@@ -113,7 +119,7 @@ class SplitRelation:
             )
 
     def prefer_range_scan(self, connection: Connection) -> None:
-        """Disable sequential scans in this transaction, so that reading one piece does not scan the whole table.
+        """Disable sequential scans in this transaction, so that reading one `ctid` range does not scan the whole table.
 
         The planner might otherwise choose a full scan with parallel workers.
         """
@@ -121,12 +127,14 @@ class SplitRelation:
             execute(connection, "SET LOCAL enable_seqscan = off")
 
     def whole(self) -> SplitRelation:
-        """Return the relation as one piece, for a statement that needs all rows at once."""
+        """Return a copy that treats the whole table as a single part, for a statement that needs all rows at once."""
         return replace(self, pieces=_build_pieces(self.relation, ()))
 
     @contextmanager
     def reading(self, connection: Connection) -> Iterator[None]:
-        """Wrap the read of one piece in the caller's transaction, and raise CommitConflict if the table has changed."""
+        """Wrap the read of one part of a table, and raise CommitConflict if the table has changed since it was
+        split.
+        """
         if len(self.pieces) > 1:
             self.require_unchanged(connection)  # with other column types, the read would fail permanently
         self.prefer_range_scan(connection)
@@ -135,7 +143,9 @@ class SplitRelation:
 
     @contextmanager
     def transaction(self, operation: str) -> Iterator[Connection]:
-        """Open a read-only transaction for `reading` one piece."""
+        """Open a read-only transaction for reading one part of the table. Raise CommitConflict if the table has
+        changed.
+        """
         with self.database.transaction(operation, self.subject, read_only=True) as connection, self.reading(connection):
             yield connection
 
@@ -145,9 +155,10 @@ class SplitRelation:
         read: Callable[[Connection, sql.Composable], Result],
         count_rows: Callable[[Result], int] | None = None,
     ) -> Iterator[Result]:
-        """Call `read` with each piece's relation in its own `transaction`, several at once. Yield the results in order.
+        """Call `read` on each part of the table, several parts at a time, and yield the results in order.
 
-        Progress is logged in rows, or in pieces without `count_rows`.
+        Each part gets its own read-only transaction. Progress is logged in rows if `count_rows` is given, and otherwise
+        in parts.
         """
 
         def read_piece(piece: Piece) -> Result:
@@ -166,14 +177,18 @@ class SplitRelation:
 def split_relation(
     database: Postgres, relation: sql.Composable, subject: str, piece_bytes: int = PIECE_BYTES, readers: int = 1
 ) -> SplitRelation:
-    """Split a table, a `DerivedRelation` or a `DividedTable`. Any other relation, such as a view, is one piece.
+    """Split a table into parts (pieces) that can each be read in a short transaction.
+
+    A `DerivedRelation` or a `DividedTable` can be split too. Any other relation, such as a view, stays in one part.
 
     Args:
-        database: where the relation is. What the caller's open transaction has written is not seen.
-        relation: an identifier, or a parenthesised subquery with an alias.
-        subject: for errors and progress.
-        piece_bytes: the most that a piece has in blocks, and again in TOASTed values besides those of its first row.
-        readers: make the number of block ranges a multiple of this, unless they would be tiny.
+        database: The database that contains the relation. Writes of the caller's open transaction are not visible.
+        relation: A table name, or a parenthesized subquery with an alias.
+        subject: The name to show in errors and progress messages.
+        piece_bytes: The size limit per part. It applies separately to the part's pages and to its TOASTed values, not
+            counting those of its first row.
+        readers: The number of parallel readers. The page ranges are a multiple of this in number, unless they would be
+            tiny.
     """
     if isinstance(relation, DividedTable):
         pieces = tuple(Piece(condition, _restrict(relation, condition)) for condition in relation.conditions)
@@ -201,13 +216,13 @@ def split_relation(
 
 
 def count_pieces(connection: Connection, size_bytes: float, piece_bytes: int = PIECE_BYTES) -> int:
-    """Return the number of pieces for this much data, for a caller that splits it by something other than `ctid`."""
+    """Return into how many parts `size_bytes` of data should be split, so that each fits into a short transaction."""
     configured_bytes = fetch_value(connection, f"SELECT {_CONFIGURED_BYTES}")
     return int(size_bytes // min(piece_bytes, configured_bytes or piece_bytes)) + 1
 
 
 def _build_pieces(relation: sql.Composable, edges: Sequence[tuple[int, int]]) -> tuple[Piece, ...]:
-    """Build the pieces before, between and after some positions (block, item)."""
+    """Split a table into `ctid` ranges at the given (block, item) positions."""
     if not edges:
         return (Piece(sql.SQL("true"), relation),)
     positions = [sql.Literal(f"({block},{item})") for block, item in ((0, 0), *edges)]
@@ -223,10 +238,11 @@ def _restrict(relation: sql.Composable, condition: sql.Composable) -> sql.Compos
 
 
 def _find_toast_edges(block_ranges: SplitRelation, name: str, piece_bytes: int) -> Iterator[Any]:
-    """Yield extra split positions, so that each piece contains about `piece_bytes` of long (TOASTed) values.
+    """Yield extra `ctid` positions at which to split a table, so that each part has about `piece_bytes` of TOASTed
+    values.
 
-    The mean size per block is not enough, because long values are often inserted together. Only the values' pointers
-    are read.
+    An average per block would not do, because long values are often inserted together. Only the values' pointers are
+    read.
     """
     template = sql.SQL(
         """SELECT (min(ctid)::text::point)[0]::bigint, (min(ctid)::text::point)[1]::int

@@ -1,4 +1,7 @@
-"""A small connection pool. Decision 28 explains why neither psycopg2's pool nor SQLAlchemy's is used."""
+"""A small PostgreSQL connection pool.
+
+Design decision 28 in `docs/decisions/` explains why the pools of psycopg2 and SQLAlchemy are not used.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +27,15 @@ _Test = Callable[[Connection, float], bool]
 
 
 class ConnectionPool:
-    """At most OPEN_MAX connections in use for transactions, and IDLE_MAX kept open between uses.
+    """A pool that lends up to 20 PostgreSQL connections for transactions, and keeps up to 4 open while idle.
 
     Args:
-        connect: opens a new connection.
-        wait_seconds: how long to wait for a free connection.
-        ping_seconds: a connection that was idle for this long is tested before use. No server restarts faster, and a
-            test before every transaction would cost as much as a short transaction.
-        read_age_seconds: a read or a lease reuses no older connection, because the URL may now mean another server.
+        connect: A function that opens a new connection.
+        wait_seconds: How long to wait for a free connection.
+        ping_seconds: A connection that has been idle for this long is tested before use. No server restarts faster than
+            this, and testing every time would cost as much as a short transaction.
+        read_age_seconds: An older connection is not reused for long reads or session locks, because the URL may point
+            to another server by now.
     """
 
     def __init__(
@@ -67,9 +71,10 @@ class ConnectionPool:
             self._slots.release()
 
     def borrow_for_read(self) -> AbstractContextManager[Connection]:
-        """Like `borrow`, for a read of any length: it does not count towards the limit.
+        """Lend a connection for a read that may take a long time. It does not count towards the pool's limit.
 
-        No write would reveal that the server is a former primary, so a read-only session is never reused.
+        A connection to a read-only server is never reused, because a read would not reveal that the server is no longer
+        the primary.
         """
         return self._lend(lambda connection, _: self._is_young(connection) and _ping(connection, _IS_WRITABLE))
 
@@ -122,7 +127,7 @@ class ConnectionPool:
         return time.monotonic() - self._opened_at[connection] < self._read_age_seconds
 
     def invalidate(self) -> None:
-        """Reuse none of the current connections, including those in use: the primary has changed."""
+        """Discard all current connections, for use after a failover. Those in use are closed when they are returned."""
         stale_entries = self._idle
         self._idle = []
         with suppress(IndexError):

@@ -1,4 +1,4 @@
-"""The C functions of the libpq that psycopg2 loaded, resolved through its extension module.
+"""ctypes bindings for the C functions of libpq, using the same copy of the library that psycopg2 has loaded.
 
 Source: https://www.psycopg.org/docs/connection.html#connection.pgconn_ptr
 """

@@ -1,4 +1,4 @@
-"""Read-only access to a database for a library that manages its own transactions, or wants rows as Python objects."""
+"""Give read-only PostgreSQL access to third-party libraries that manage their own transactions or need Python rows."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ def open_connector(like: Connection, operation: str) -> Iterator[Callable[[], Co
 
     class NotingCursor(Cursor):
         def execute(self, query: Any, vars: Any = None) -> None:
-            """Run a statement, and note a transient failure."""
+            """Run a statement, and remember any temporary failure so that it can be raised even if the library catches
+            it.
+            """
             with record_errors():
                 super().execute(query, vars)
 

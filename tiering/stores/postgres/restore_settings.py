@@ -1,7 +1,8 @@
-"""The settings that a restore adds to a PostgreSQL data directory, and their removal.
+"""Add and remove the settings that a restored PostgreSQL data directory needs.
 
-The recovery settings are written into `recovery.signal`, which postgresql.auto.conf includes. PostgreSQL deletes that
-file when recovery ends, so no later start and no standby sees them. Only a side copy gets lasting settings.
+The recovery settings are written into `recovery.signal`, which `postgresql.auto.conf` includes. PostgreSQL deletes that
+file when recovery ends, so neither a later start nor a standby sees them. Permanent settings are only added to a side
+copy, which is a server restored to run beside production.
 """
 
 from __future__ import annotations
@@ -19,15 +20,21 @@ SIDE_COPY = "tiering.side_copy"
 """A custom setting that is `on` in a side copy: a server that was restored to run beside the primary."""
 
 UNFINISHED_SCHEMA = "tiering_unfinished_restore"
-"""An empty schema that exists until the restore of a dump is verified. Meanwhile the database is a side copy."""
+"""The name of an empty schema that marks a database whose restore from a dump has not been verified yet.
+
+While the schema exists, the database is treated as a copy and may not act as production.
+"""
 
 RECOVERY_ID = "tiering.recovery_id"
-"""A custom setting with a random value for each recovery that replaces the primary (stores/owner/plan.py)."""
+"""A custom PostgreSQL setting that gets a new random value in each recovery that replaces the production server.
+
+`stores/owner/plan.py` uses it to tell a recovered server from a mere copy.
+"""
 
 STACK_FOLDER = "tiering.stack_folder"
-"""A custom setting, passed on an embedded server's command line, that holds the inode of its stack folder.
+"""A custom PostgreSQL setting that identifies an embedded server by the inode of the folder that holds its data.
 
-The value survives a change of port, but differs in a copy of the folder.
+The value is passed on the command line. It survives a change of port, but differs for a copy of the folder.
 """
 
 ISOLATION = {
@@ -47,7 +54,7 @@ ISOLATION = {
     "logging_collector": "off",
     "log_destination": "stderr",
 }
-"""The settings that keep a side copy, a drill or a test restore away from everything that the original server uses."""
+"""The PostgreSQL settings that keep a restored test server away from the original's archive, replicas and jobs."""
 
 SIDE_COPY_SETTINGS = {SIDE_COPY: "on"} | ISOLATION
 
@@ -70,16 +77,16 @@ recovery_target_action = 'promote'
 hot_standby = off  # a hot standby needs as many connections and workers as the original server
 """
 _LEGACY_MARK = ("restore_command", "exit 1")
-"""The setting that identifies a restore by an earlier release.
+"""The setting by which a data directory that an earlier release restored can be recognized.
 
-Those releases left it in postgresql.auto.conf permanently, along with the recovery target and `ISOLATION`.
+Those releases left it in `postgresql.auto.conf` permanently, along with the recovery target and the isolation settings.
 """
 
 _LEGACY_SETTINGS = {_LEGACY_MARK, ("hot_standby", "off"), ("primary_conninfo", ""), ("primary_slot_name", "")}
 
 _IN_PLACE = "allow_in_place_tablespaces = 'on'"
 _OVERRIDDEN = f"{SIDE_COPY}_"
-"""The prefix of the custom settings that record each extra override in a side copy, so that it can be undone."""
+"""The prefix of the custom settings that note which other settings a restore overrode, so that this can be undone."""
 
 _SETTING = re.compile(r"\s*(?P<name>[\w.]+)\b[\s=]*('(?P<quoted>(''|\\.|[^'\\])*)'|(?P<bare>[^\s#]+))")
 _INCLUDES = ("include", "include_if_exists", "include_dir")
@@ -108,7 +115,7 @@ def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_cop
 
 
 def override_in_side_copy(directory: Path, overrides: Mapping[str, str]) -> None:
-    """Add settings that last until the side copy becomes the primary."""
+    """Override settings on a server that was restored beside production. They are removed if it becomes the primary."""
     file = directory / "postgresql.auto.conf"
     lines = _read_lines(file)
     for name, value in overrides.items():
@@ -118,7 +125,8 @@ def override_in_side_copy(directory: Path, overrides: Mapping[str, str]) -> None
 
 
 def find_side_copy_settings(file_settings: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return the settings that a restore added to a side copy, given the settings in its configuration file.
+    """Return the settings that a restore added to isolate a server from production, given its configuration file's
+    settings.
 
     In the result, each setting comes after the marker setting that identifies it.
     """
@@ -146,7 +154,7 @@ def _expand_includes(lines: list[str], folder: Path, depth: int = 0) -> Iterator
 
 
 def _match_setting(line: str) -> tuple[str, str]:
-    """Parse a line as PostgreSQL does. The name is empty if the line sets nothing."""
+    """Parse a line of `postgresql.conf` into (name, value). The name is empty if the line sets nothing."""
     if match := _SETTING.match(line):
         return match["name"].lower(), match["bare"] or re.sub(r"['\\](.)", r"\1", match["quoted"])
     return "", ""
@@ -161,16 +169,19 @@ def _read_if_possible(file: Path) -> list[str]:
 
 
 def mark_as_replacement(directory: Path) -> None:
-    """Give a restored data directory a new recovery ID, so that its server may take over the original's stores."""
+    """Mark a restored data directory as the replacement for production, by giving it a new random recovery ID.
+
+    The ID entitles the server to take over the original's buckets and MongoDB data.
+    """
     file = directory / "postgresql.auto.conf"
     lines = [line for line in _read_lines(file) if _parse_setting(line)[0] != RECOVERY_ID]
     _write_lines(file, [f"{RECOVERY_ID} = '{secrets.token_hex(8)}'", *lines])
 
 
 def detach_from_archive(directory: Path) -> None:
-    """Keep a directory that pgBackRest has restored from writing to its repository, until a person allows it.
+    """Turn off WAL archiving in a data directory that pgBackRest restored, until an operator turns it on again.
 
-    With an empty `archive_command` the server retains its WAL, so the archive gets no gap.
+    With an empty `archive_command`, the server retains its WAL, so the archive does not get a gap.
     """
     file = directory / "postgresql.auto.conf"
     lines = _without_restore_settings(_read_lines(file))
@@ -196,11 +207,13 @@ def disable_foreign_paths(directory: Path) -> list[str]:
 
 
 def _disable_foreign_paths(file: Path, directory: Path, paths: list[str], depth: int = 0) -> bool:
-    """Comment out `data_directory` in a file and its includes: the server would start on the original's data.
+    """Comment out `data_directory`, and paths that do not exist here, in a configuration file and its includes.
 
-    postgresql.auto.conf cannot override that setting. A file outside `directory` is never changed. If it has the
-    setting, the result is True, and the line that includes it is commented out instead. So is any path
-    that this machine lacks, with which the server would not start. The files that are lost are added to `paths`.
+    With `data_directory`, the server would start on the original's data, and `postgresql.auto.conf` cannot override it.
+    With a missing path, the server would not start. The paths that are no longer used are appended to `paths`.
+
+    A file outside `directory` is never changed. If such a file needs a change, the result is True, and the caller
+    comments out the line that includes it.
     """
     if depth > _INCLUDE_DEPTH_MAX:
         return False

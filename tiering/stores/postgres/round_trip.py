@@ -1,4 +1,7 @@
-"""Find values that would not survive being stored as UTF-8 text in the lake and read back. Read-only."""
+"""Find PostgreSQL values that would change or fail if they were stored as UTF-8 text in Parquet and read back.
+
+This module only reads from the database.
+"""
 
 from __future__ import annotations
 

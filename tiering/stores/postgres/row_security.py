@@ -1,4 +1,4 @@
-"""The row-level security of a hot table, which PostgreSQL does not apply to its partitions or to our other tables.
+"""Read the row-level security of the application's table. PostgreSQL does not apply it to partitions or moved rows.
 
 Source: https://www.postgresql.org/docs/current/ddl-rowsecurity.html
 """
@@ -17,13 +17,13 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 @dataclass(frozen=True, slots=True)
 class RowSecurityPolicy:
-    """A policy that applies to SELECT.
+    """A PostgreSQL row-level security policy that applies to SELECT.
 
     Attributes:
-        roles: empty for PUBLIC.
-        condition: its USING expression, in which the table has its own name.
-        parse_tree: the same, as the catalog stores it.
-        columns: the columns that the condition uses; None if it uses the whole row.
+        roles: The roles to which the policy applies. Empty means PUBLIC.
+        condition: The USING expression, which refers to the table by its own name.
+        parse_tree: The same expression in the catalog's internal format.
+        columns: The columns that the condition uses, or None if it uses the whole row.
     """
 
     name: str
@@ -41,11 +41,12 @@ class RowSecurityPolicy:
 
 @dataclass(frozen=True, slots=True)
 class RowSecurity:
-    """A table's settings and policies.
+    """A table's row-level security settings and policies.
 
     Attributes:
-        binds_owner: it is forced, and the table's owner does not bypass it.
-        digest: the result of `live.check_policies`.
+        binds_owner: Whether the policies also restrict the table's owner, because they are forced and the owner cannot
+            bypass them.
+        digest: A hash of the policies from `live.check_policies`, with which a view detects that they have changed.
     """
 
     is_enabled: bool = False
@@ -120,7 +121,10 @@ def require_every_row(connection: Connection, dataset: Dataset) -> None:
 
 
 def direct_readers(connection: Connection, dataset: str) -> dict[str, list[str]]:
-    """Return role → the partitions, warm tables and trash that it may read without the hot table's policies."""
+    """Find roles that can bypass a table's row-level security by reading Tiering's underlying tables directly.
+
+    Return the readable partitions, warm tables and old copies for each role.
+    """
     readers: dict[str, list[str]] = {}
     for table, role in fetch(connection, _DIRECT_READERS, {"dataset": dataset}):
         readers.setdefault(role, []).append(table)

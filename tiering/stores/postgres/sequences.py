@@ -1,4 +1,4 @@
-"""Move the sequences of a table's columns past values that they did not issue."""
+"""Advance a table's sequences past the values of inserted rows, so that they do not generate duplicates later."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def read_last_values(connection: Connection, table: str) -> dict[str, int]:
 
 
 def advance_sequences(connection: Connection, table: str, rows: str, piece: sql.Composable = _WHOLE) -> None:
-    """Make a table's sequences continue after the values in the table `rows`. A sequence that is ahead is not set."""
+    """Advance a table's sequences past the values found in the table `rows`. A sequence that is further on is left
+    alone.
+    """
     column_names = {name for _, name, _, _ in numbered_columns(connection, rows)}
     for column, sequence, is_ascending, lowest, highest, may_set in fetch(connection, _SEQUENCES, (regclass(table),)):
         if column not in column_names:

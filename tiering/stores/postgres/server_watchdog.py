@@ -56,9 +56,9 @@ _WATCH = sql.SQL(
 
 
 class ServerWatchdog:
-    """Watches one session from a second connection. Not thread-safe.
+    """Terminates a PostgreSQL session whose client has frozen, using a statement that runs on a second connection.
 
-    If the server refuses that connection, the work goes on without a watchdog.
+    If the server refuses the second connection, work continues without the watchdog. The class is not thread-safe.
     """
 
     def __init__(self, connect: Callable[[], Connection]) -> None:
@@ -68,7 +68,7 @@ class ServerWatchdog:
 
     @property
     def is_armed(self) -> bool:
-        """Whether it is between `arm` and `disarm`."""
+        """Whether the watchdog is currently watching a session."""
         return self._statement is not None
 
     def arm(self, pid: int, limit_seconds: int, program: str) -> None:
@@ -96,7 +96,9 @@ class ServerWatchdog:
         self._cancel()
 
     def close(self) -> None:
-        """Disconnect. A running statement goes on until the session or its transaction has ended."""
+        """Close the watchdog's connection. Its statement keeps running until the watched session or transaction
+        ends.
+        """
         if self._connection:
             self._connection.close()
             self._connection = None
@@ -118,7 +120,9 @@ class ServerWatchdog:
                 self.close()
 
     def _cancel(self) -> None:
-        """Cancel the statement, and disconnect unless the server confirms that."""
+        """Cancel the watchdog's running statement. If the server does not confirm the cancellation, close the
+        connection.
+        """
         if not self._connection:
             return
         address = self._connection.pgconn_ptr

@@ -1,8 +1,8 @@
-"""Our PostgreSQL sessions: record them, ask their servers what they are doing, and end them.
+"""Track Tiering's PostgreSQL sessions, ask the server what they are doing, and terminate those that are stuck.
 
 libpq has no read timeout, and a silent connection may be waiting for a long statement or for a hung server. Only the
-server can tell which, on another connection. The watchdog of a flow run asks about all sessions of its run, and
-`stores/stalls.py` about each long statement of any process.
+server can tell which, so it is asked on another connection. A flow run's watchdog asks about all of the run's sessions,
+and `stores/stalls.py` asks about each long statement.
 
 Source: https://www.postgresql.org/docs/18/monitoring-stats.html#MONITORING-PG-STAT-ACTIVITY-VIEW
 """
@@ -46,12 +46,10 @@ _SAMPLE = f"""
             (SELECT wait_event FROM pg_stat_get_activity(process.pid + 0 * n)), pg_sleep(0.001)), ','))
         FROM pg_stat_activity process, generate_series(1, 50) n WHERE a.pid IN (process.pid, process.leader_pid)) END
     FROM pg_stat_activity a"""
-"""A query like `_INSPECT` that also samples the wait events of a backend and its parallel workers.
+"""A query that tells whether a backend is making progress, by sampling its wait events and those of its workers.
 
-The `0 * n` makes PostgreSQL read the events again for each sample.
-
-A query has no progress counter. But one that works through much data alternates between CPU and I/O, whereas a frozen
-backend always shows the same event.
+An ordinary query has no progress counter. However, a busy backend alternates between CPU and I/O, whereas a frozen
+backend always shows the same event. The `0 * n` makes PostgreSQL read the events again for each sample.
 """
 _TERMINATE = "SELECT pg_terminate_backend(a.pid) FROM pg_stat_activity a"
 _OWN_SESSIONS = """
@@ -81,7 +79,10 @@ class ReachedServer:
 
 @dataclass(frozen=True, slots=True)
 class OpenSession:
-    """An open connection. The inode identifies its socket, whose descriptor is reused once it is closed."""
+    """The server, backend PID and socket of an open PostgreSQL connection.
+
+    The inode identifies the socket, because a file descriptor is reused once it is closed.
+    """
 
     server: ReachedServer
     pid: int
@@ -92,12 +93,12 @@ class OpenSession:
 
 @dataclass(frozen=True, slots=True)
 class BackendStatus:
-    """What the server says about a session.
+    """What PostgreSQL reports about one of Tiering's sessions, for deciding whether the session is stuck.
 
     Attributes:
-        position: changes when a statement starts, and as one with a progress view advances.
-        is_working: it is running a statement, and waits neither for a lock, nor for a standby, nor for us.
-        obstacle: what it waits for, if an operator can remove that.
+        position: A string that changes when a new statement starts, or when a statement with a progress view advances.
+        is_working: Whether the session is running a statement without waiting for a lock, a standby or the client.
+        obstacle: What the session is waiting for, if that is something an operator can fix.
     """
 
     server: ReachedServer
@@ -109,7 +110,7 @@ class BackendStatus:
 
 @dataclass(frozen=True, slots=True)
 class _ServerAnswer:
-    """The rows of a statement; None if the server was silent, or refused the connection or the statement."""
+    """A server's response to a status query. `rows` is None if the server did not answer, or refused the query."""
 
     rows: list[Any] | None = None
     is_refused: bool = False
@@ -163,7 +164,10 @@ class _WatchedSession(stalls.WatchedRequest):
 
 
 def track_session(connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None) -> AnyConnection:
-    """Watch a connection's statements, record it as a session of the current run or else of `owner`, and return it."""
+    """Watch a connection for stalled statements, register it with the current flow run, and return it.
+
+    If this thread has no current flow run, the connection is registered with `owner`.
+    """
     activity = current_activity.get() or owner
     if isinstance(connection, SessionConnection):  # not a WAL stream, which never ends
         watch_statements(connection, url, activity)
@@ -177,13 +181,13 @@ def track_session(connection: AnyConnection, url: SecretStr, owner: RunActivity 
 
 
 def track_session_like(connection: Connection, like: Connection) -> None:
-    """Track a connection that was opened with the parameters of a tracked one."""
+    """Watch a connection for stalled statements, if the connection `like` to the same server is being watched."""
     if watched := _watched.get(like):
         track_session(connection, watched.session.server.url)
 
 
 def watch_statements(connection: Connection, url: SecretStr, owner: RunActivity | None = None) -> None:
-    """End the connection when one of its statements makes no progress."""
+    """Start watching a connection, so that it is terminated if one of its statements stops making progress."""
     watched = _watched.get(connection)
     if watched is None or watched.session.pid != connection.get_backend_pid():
         watched = _WatchedSession(connection, url)
@@ -200,7 +204,10 @@ def find_stall_cause(connection: Connection) -> str:
 
 
 def inspect_program(connection: Connection, url: SecretStr, application_name: str) -> RequestStatus:
-    """Return the joint status of the sessions of a program that we have started. `connection` is in autocommit."""
+    """Return whether the sessions of a child program, such as pg_dump, are making progress.
+
+    The sessions are found by their `application_name`. `connection` must be in autocommit mode.
+    """
     with connection.cursor() as cursor:
         cursor.execute(f"{_SAMPLE} WHERE a.application_name = %s AND a.leader_pid IS NULL", (application_name,))
         return _summarize_samples(_describe_session(connection, url).server, cursor.fetchall())
@@ -213,7 +220,7 @@ def _describe_session(connection: Connection, url: SecretStr) -> OpenSession:
 
 
 def _summarize_samples(server: ReachedServer, rows: Sequence[Any]) -> RequestStatus:
-    """Combine the rows of `_SAMPLE` for the backends that work on one request."""
+    """Combine the sampled activity of several PostgreSQL backends into one status for the request that they work on."""
     state = RequestState.BLOCKED
     markers = []
     obstacle = f"{server} shows no activity"
@@ -226,7 +233,9 @@ def _summarize_samples(server: ReachedServer, rows: Sequence[Any]) -> RequestSta
 
 
 def refuse_if_stopped(name: str) -> None:
-    """Raise StoreUnavailable if the current run has been stopped, so that it does not hang again on its way out."""
+    """Raise StoreUnavailable if the watchdog has stopped this flow run, so that its cleanup does not connect and hang
+    again.
+    """
     if (activity := current_activity.get()) is not None and activity.is_stopped:
         raise StoreUnavailable(
             "connect",
@@ -237,7 +246,7 @@ def refuse_if_stopped(name: str) -> None:
 
 
 def inspect_sessions(activity: RunActivity) -> tuple[list[BackendStatus], list[ReachedServer]]:
-    """Return the backends of a run's sessions, and the servers that did not answer."""
+    """Return the status of each of a flow run's PostgreSQL sessions, and the servers that did not answer."""
     results = _query_servers(_open_sessions(activity), _INSPECT + _OWN_SESSIONS)
     backends = [
         BackendStatus(server, pid, position, is_working, _describe_wait(server, pid, event, blockers))

@@ -1,8 +1,8 @@
-"""Let an erasure remove the side copies (restored databases) that `tiering repair` keeps on any machine.
+"""Let an erasure of personal data remove the restored databases that `tiering repair` keeps, on any machine.
 
-The process that keeps a copy holds a shared advisory lock in the ledger's database. That process removes its copy when
-another session waits for the lock, or when it loses the lock. A session that gets the exclusive lock therefore knows
-that no connected process still keeps a copy.
+A process that keeps such a database (a side copy) holds a shared advisory lock in the metadata database. It removes its
+copy when another session waits for the lock, or when it loses the lock. A session that gets the lock exclusively
+therefore knows that no connected process still keeps a copy.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _WAITERS = """SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
 
 @contextmanager
 def register_side_copy(ledger: Postgres) -> Iterator[Callable[[], bool]]:
-    """Hold the shared side copy lock, so that erasures wait until the block ends.
+    """Announce, during the block, that this process keeps a restored database, so that erasures wait for its removal.
 
     The yielded function returns whether an erasure is waiting, or raises StoreUnavailable.
     """
@@ -32,7 +32,10 @@ def register_side_copy(ledger: Postgres) -> Iterator[Callable[[], bool]]:
 
 
 def end_kept_side_copies(ledger: Postgres) -> None:
-    """Have every kept side copy removed, and wait for that. Raises LeaseHeld."""
+    """Ask all processes to remove the restored databases that they keep for `tiering repair`, and wait until they have.
+
+    Raise LeaseHeld if a process does not respond in time.
+    """
     try:
         with ledger.transaction("remove", "side copies", lock_timeout_ms=REMOVAL_SECONDS_MAX * 1000) as connection:
             take_advisory_lock(connection, Lock.SIDE_COPY)

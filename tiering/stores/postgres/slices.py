@@ -1,10 +1,12 @@
-"""Manage the foreign tables through which PostgreSQL reads the lake, for datasets with `cold_rows: read`.
+"""Manage the foreign tables through which PostgreSQL reads cold rows from S3, for datasets with `cold_rows: read`.
 
-Each such dataset has a partitioned cold table. Its partitions, called slices, are foreign tables on the lake.
+Each such dataset has a partitioned table, whose partitions (slices) are postgres_fdw tables served by Tiering's lake
+service. Their columns are domains, because postgres_fdw never pushes down a condition on a domain, so PostgreSQL
+evaluates all conditions itself.
 
-Each column is a domain, on which postgres_fdw ships no condition, so PostgreSQL evaluates them all. The probe table has
-no rows, and its columns have plain types: a view scans it first, which tells the lake service what it may skip.
-A trigger on the ledger maintains the partitions of both (cold_rows.sql). Functions join the caller's transaction.
+A second, empty table (the probe) has plain column types, so conditions on it do reach the service. A view scans the
+probe first, which tells the service what data it may skip. A trigger on Tiering's metadata keeps the partitions of both
+tables up to date (`cold_rows.sql`). The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ SCHEMA = "tiering_cold"
 
 _PLAIN_TYPES = re.compile(r"smallint|integer|bigint|uuid|text|character varying(\(\d+\))?")
 _STATISTICS_VERSION = 180000
-"""From this version on, the owner of a foreign table can set its statistics."""
+"""The first PostgreSQL version in which the owner of a foreign table can set its statistics."""
 _EXTREMES = {
     Kind.INT4: (str(-(2**31)), str(2**31 - 1)),
     Kind.INT8: (str(-(2**63)), str(2**63 - 1)),
@@ -47,15 +49,15 @@ _EXTREMES = {
 }
 _CHECKED_MONEY = """CASE WHEN (SELECT cash_send('$1.23'::text::money) = int8send(123)
                                       OR live.refuse_setting('lc_monetary', 'C')) THEN {} END"""
-"""An SQL template that fails unless the session parses `money` text as the locale C does.
+"""An SQL template that fails unless the session parses `money` text as the C locale does.
 
-The lake stores money in the format of the locale C. Other locales, such as es_CL, would parse that text as a different
+Parquet files store money in the C locale's format. Other locales, such as es_CL, would parse that text as a different
 amount.
 """
 
 
 def cold_table(dataset: str) -> str:
-    """Return the name of a dataset's cold table, the parent of its foreign partitions.
+    """Return the name of the partitioned table through which PostgreSQL reads a dataset's cold rows.
 
     The names of related objects consist of this name, a space and a suffix.
     """
@@ -63,7 +65,9 @@ def cold_table(dataset: str) -> str:
 
 
 def has_plain_equality(column: Column) -> bool:
-    """Return whether values that PostgreSQL considers equal, under its default collation, are equal in the lake."""
+    """Return whether a column's type compares for equality in Parquet just as in PostgreSQL with its default
+    collation.
+    """
     return column.kind is not Kind.EXACT_TEXT and bool(_PLAIN_TYPES.fullmatch(column.pg_type))
 
 
@@ -85,7 +89,10 @@ def require_extension(connection: Connection, dataset: str, role: str) -> None:
 
 
 def create_cold_table(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
-    """Create or replace the cold table and the probe table, without foreign partitions. No view may depend on them."""
+    """Create or replace the parent tables through which PostgreSQL reads a dataset's cold rows.
+
+    Their foreign partitions are added separately. No view may depend on the existing tables.
+    """
     table = cold_table(dataset.name)
     time = _time_column(dataset, columns)
     # Wait for the moves whose commits would not see the new table.
@@ -138,11 +145,14 @@ def add_cold_rows(
     local_selects: Sequence[sql.Composable],
     replaced_keys: sql.Composable | None,
 ) -> sql.Composed:
-    """Return the SELECT of some local rows, and of the cold rows whose keys `replaced_keys` does not select.
+    """Return a SELECT that combines the rows of `local_selects` with a dataset's cold rows from S3.
 
-    The probe and the slices get the same scan id, by which the service pairs them. The probe's SELECT has no WHERE, so
-    that the planner merges it into the union. It can then pass no join key into the union, which would make it read
-    the slices again for each outer row.
+    Cold rows whose keys the query `replaced_keys` returns are left out.
+
+    The SELECT also scans an empty probe table, which passes the query's conditions to the service that reads S3. The
+    service matches the probe to the data scans by a shared scan ID. The probe's SELECT has no WHERE clause, so that the
+    planner merges it into the union. That stops the planner from pushing a join key into the union, which would read
+    the cold rows again for each outer row.
     """
     table = cold_table(dataset.name)
     time = _time_column(dataset, columns)
@@ -190,11 +200,11 @@ def _select_slices(
     earliest_time: sql.Composable,
     replaced_keys: sql.Composable | None,
 ) -> sql.Composed:
-    """Return the SELECT of a dataset's cold rows from its foreign partitions (slices), newest first.
+    """Return the SELECT of a dataset's cold rows from its foreign partitions, newest first.
 
-    The ordering lets a query for the newest rows stop after one slice, and lets a rescan reuse the sorted results.
-
-    Unless there are late rows, the service sends NULL for a key or a time that the query itself does not use.
+    With this order, a query for the newest rows can stop after one partition, and a rescan can reuse the sorted
+    results. Unless cold rows may have been replaced by newer writes, the service sends NULL for a key or time column
+    that the query does not use.
     """
     table = cold_table(dataset.name)
     has_late_rows = "EXISTS ({keys})" if replaced_keys else "false"
@@ -228,17 +238,19 @@ def _select_slices(
 
 
 def update_slices(connection: Connection, dataset: str) -> None:
-    """Update a cold table's foreign partitions to match the time ranges that the ledger lists as cold."""
+    """Update the foreign partitions through which PostgreSQL reads cold rows, to match the time ranges that are on
+    S3.
+    """
     execute(connection, "SELECT tiering_cold.update_slices(%s)", (dataset,))
 
 
 def are_slices_current(connection: Connection, dataset: str) -> bool:
-    """Return whether `update_slices` would change nothing."""
+    """Return whether the foreign partitions for reading cold rows match the time ranges that are currently on S3."""
     return not fetch(connection, "SELECT FROM tiering_cold.partition_changes(%s)", (dataset,))
 
 
 def probe_service(connection: Connection, dataset: str) -> bool:
-    """Test that PostgreSQL can log in to the lake service, by scanning a foreign partition with no files.
+    """Test that PostgreSQL can log in to the service that supplies cold rows, by running a scan that reads no files.
 
     Return False if the dataset has no foreign partition to scan.
     """
@@ -250,7 +262,7 @@ def probe_service(connection: Connection, dataset: str) -> bool:
 
 
 def drop_cold_table(connection: Connection, dataset: str) -> None:
-    """Drop a dataset's cold table with its slices, probes, token, domains and functions, if it has one."""
+    """Drop all tables, domains and functions through which PostgreSQL reads a dataset's cold rows, if they exist."""
     listing = "SELECT typname FROM pg_type WHERE typnamespace = to_regnamespace(%s) AND typtype = 'd' AND typname ^@ %s"
     if domains := fetch(connection, listing, (SCHEMA, f"{dataset} ")):
         table = cold_table(dataset)
@@ -262,7 +274,9 @@ def drop_cold_table(connection: Connection, dataset: str) -> None:
 
 
 def drop_unused_schema(connection: Connection) -> None:
-    """Drop the schema, and with it the ledger's triggers, if it has no cold table."""
+    """Drop the schema `tiering_cold`, and the triggers that use its functions, if no dataset has tables in it any
+    more.
+    """
     is_unused = """SELECT FROM pg_proc WHERE pronamespace = to_regnamespace(%s) AND proname = 'follow_ledger'
                       AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = pronamespace)"""
     if fetch(connection, is_unused, (SCHEMA,)):

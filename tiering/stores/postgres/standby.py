@@ -36,7 +36,10 @@ SELECT current_setting('{REPLICAS}', true), pg_current_wal_insert_lsn()::text,
              AND reply_time > clock_timestamp() - interval '3 seconds'
              AND coalesce(replay_lag, interval '0') < interval '1 second')
 WHERE current_setting('{REPLICAS}', true) <> '' AND NOT pg_is_in_recovery()"""  # noqa: S608
-"""The setting, the current LSN, and the replicas that lag by less than a second. No row if none may be read."""
+"""The query for the `tiering.replicas` setting, the current LSN, and the replicas that lag by less than a second.
+
+It returns no row if the setting is empty or the server is a standby.
+"""
 
 _ROLE = "SELECT pg_is_in_recovery(), clock_timestamp(), current_setting('default_transaction_read_only')::boolean"
 
@@ -58,7 +61,7 @@ WHERE NOT pg_is_in_recovery() AND pg_last_wal_receive_lsn() IS NOT NULL AND NOT 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaAddress:
-    """Where a replica listens. None stands for the primary's host or port."""
+    """The name and address of a PostgreSQL replica. A `host` or `port` of None means the same as the primary's."""
 
     name: str
     host: str | None
@@ -86,7 +89,9 @@ def read_promotion_time(database: Postgres) -> datetime | None:
 
 
 def read_role(database: Postgres, promoter: Promoter | None = None) -> tuple[Role, datetime, str]:
-    """Return a server's role, its current time, and any reason why it could not take over."""
+    """Return whether a server is the primary or a copy, its current time, and any reason why it could not be
+    promoted.
+    """
     with database.transaction("inspect", database.name, read_only=True) as connection:
         ((in_recovery, clock, is_fenced),) = fetch(connection, _ROLE)
     problem = ""
@@ -169,7 +174,10 @@ def find_replicas(primary: Postgres) -> tuple[list[Postgres], str]:
 
 
 def match_replicas(patterns: str, streaming: Sequence[Sequence[str]]) -> list[ReplicaAddress]:
-    """Return the readable replicas, from a row of STREAMING_REPLICAS."""
+    """Return the addresses of the streaming replicas whose names match `patterns`.
+
+    `patterns` has the form `name:port name:port`, and `streaming` lists (name, host) pairs.
+    """
     addresses = {}
     for word in patterns.split():
         pattern, _, port = word.partition(":")

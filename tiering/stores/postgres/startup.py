@@ -1,8 +1,8 @@
-"""Open a session with given settings, directly or through a session pooler.
+"""Open a PostgreSQL session with the given settings, directly or through a connection pooler in session mode.
 
-Settings travel as startup options. If a pooler rejects or ignores those, they are set after the login, but only once
-the pooler has shown that it keeps one backend for each client: otherwise our session locks would protect nothing, and
-our settings would reach the application's transactions.
+The settings are sent as startup options. If a pooler rejects or ignores those, they are applied after login, but only
+once the pooler has shown that it keeps one backend per client. Otherwise, Tiering's session locks would protect
+nothing, and its settings would leak into the application's transactions.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ REJECTED_OPTIONS = "unsupported startup parameter"
 
 STARTUP_MARK = {"tiering.startup_options": "on"}
 HAS_STARTUP_MARK = "current_setting('tiering.startup_options', true) IS NOT DISTINCT FROM 'on'"
-"""Whether the startup options have reached the server."""
+"""An SQL expression that is true if the startup options reached the server, and were not dropped by a pooler."""
 
 _PROBE_ROUNDS = 4
 _ADDRESS_PARAMETERS = ("host", "hostaddr", "port", "dbname", "user")
@@ -43,7 +43,7 @@ class SessionConnection(PingedConnection):
     server_pid = 0
 
     def get_backend_pid(self) -> int:
-        """Return the PID that `pg_stat_activity` has."""
+        """Return the backend's real PID as shown in `pg_stat_activity`, even when connected through a pooler."""
         return self.server_pid or super().get_backend_pid()
 
 
@@ -53,14 +53,15 @@ def open_session(
     track: Callable[[Connection], object] = lambda _: None,
     script: str = "",
 ) -> SessionConnection:
-    """Connect, with the settings of the parameter `options`, then `settings`, and without a `transaction_timeout`.
+    """Open a PostgreSQL connection with the given session settings, and with `transaction_timeout` turned off.
 
-    `track` is called before the first statement, and again when the backend is known. `script` runs last.
-    A session with `SILENCE_SETTINGS` is pinged.
+    `settings` override those in the connection parameter `options`. `track` is called with the connection before the
+    first statement, and again once the backend's PID is known. The SQL `script` runs last. If `settings` include
+    Tiering's idle timeouts, a background thread keeps the session alive.
 
     Raises:
-        SettingsError: the address is that of a pooler in transaction mode.
-        psycopg2.Error: the connection failed.
+        SettingsError: The address belongs to a pooler in transaction mode.
+        psycopg2.Error: The connection failed.
     """
     options = f"{parameters.get('options', '')} {format_options({**settings, **STARTUP_MARK})}".strip()
     connection = _connect({**parameters, "options": options})
@@ -106,11 +107,11 @@ def settings_after_login(major_version: int) -> dict[str, str]:
 
 
 def require_session_pooler(parameters: Mapping[str, Any]) -> None:
-    """Check that two clients of a pooler each keep a backend of their own between transactions. Changes nothing.
+    """Check that a connection pooler is in session mode, by testing that two clients each keep their own backend.
 
     Raises:
-        SettingsError: they do not.
-        psycopg2.Error: a connection failed.
+        SettingsError: The pooler is in transaction mode.
+        psycopg2.Error: A connection failed.
     """
     address = tuple(parameters.get(name) for name in _ADDRESS_PARAMETERS)
     if address in _session_poolers:

@@ -37,7 +37,10 @@ _COLLATION = """
 def read_comparison(
     connection: Connection, tables: Sequence[str], column: str, pg_type: str
 ) -> tuple[IdType | None, str, str]:
-    """Return the `id_type`, `pg_type` and `collation` of a `SubjectColumn`, in the first of the tables that has it."""
+    """Return how PostgreSQL compares the column that identifies a person, as (kind of ID, base type, collation).
+
+    The collation is taken from the first of `tables` that has the column, and is empty if it is deterministic.
+    """
     [(type_name, base_type)] = fetch(connection, _BASE_TYPE, (pg_type,))
     collation = fetch_value(connection, _COLLATION, (list(map(regclass, tables)), column)) or ""
     return _ID_TYPES.get(type_name), base_type, CITEXT if type_name == CITEXT else collation

@@ -45,9 +45,9 @@ def read_signature(connection: Connection, dataset: Dataset) -> str:
 
 
 def read_facts(connection: Connection, dataset: Dataset, identity: str, stored: Sequence[Column]) -> TableFacts:
-    """Read the catalog's facts about the hot table's columns, and about the types of all `stored` columns.
+    """Read the definitions of the application table's columns and their types, for detecting migrations later.
 
-    Every column of the hot table must be among `stored`.
+    `stored` lists the columns that Tiering has on record, and must include every column of the table.
     """
     table = {"table": partitions.regclass(dataset.hot_table)}
     ids = {c.name: c.field_id for c in stored}
@@ -102,7 +102,10 @@ def hash_initial_default(connection: Connection, column: Column) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class RowSampler:
-    """Samples the `columns` of a hot table. Without `uses_time`, its time column cannot be compared with a time."""
+    """Takes a sample of a table's rows and hashes their values, so that a later data migration can be detected.
+
+    `uses_time` says whether the table's time column can be compared with a time, to narrow the search.
+    """
 
     connection: Connection
     dataset: Dataset

@@ -21,7 +21,7 @@ _TIMELESS = re.compile(r"(small|big)int|integer|numeric.*|real|double precision|
 
 @dataclass(frozen=True, slots=True)
 class ColumnCast:
-    """A cast between two types, named as `format_type` names them."""
+    """A cast from one PostgreSQL type to another. The type names are written as `format_type` returns them."""
 
     source: str
     target: str
@@ -34,7 +34,7 @@ class ColumnCast:
         return not are_times and not all(map(_TIMELESS.fullmatch, types))
 
     def select_item(self, column: str) -> sql.Composed:
-        """Return the cast of a column, under the column's name."""
+        """Return the SQL `column::type AS column`. Conversions to or from `timestamptz` use UTC."""
         value = "{0}"
         if _INSTANT.fullmatch(self.source) and _WALL_CLOCK.fullmatch(self.target):
             value = "({0} AT TIME ZONE 'UTC')"
@@ -44,7 +44,7 @@ class ColumnCast:
 
 
 def find_casts(connection: Connection, source: str, target: str) -> dict[str, ColumnCast]:
-    """Return the casts of the columns that have other types in the table `target` than in the table `source`."""
+    """Return a cast for each column whose type differs between the tables `source` and `target`, by column name."""
     source_types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, source)}
     casts = {}
     for _, name, pg_type, _ in partitions.numbered_columns(connection, target):

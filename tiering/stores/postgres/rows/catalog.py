@@ -1,4 +1,7 @@
-"""What the catalog says about an ordinary table and its children. Functions join the caller's transaction."""
+"""Query PostgreSQL's catalogs about a table's foreign keys, indexes and size, for moving its rows in batches.
+
+The functions run in the caller's transaction.
+"""
 
 from __future__ import annotations
 

@@ -1,16 +1,18 @@
-"""Support for child tables, whose rows are moved together with the parent row of their foreign key.
+"""Support child tables, whose rows are moved together with the parent row that their foreign key refers to.
 
-A child row has no time of its own, so it inherits that of the topmost parent row, as an additional column. The parent's
-batches take it to the child's *late table*, `hot.<child>_late`, from where the child dataset's own moves continue.
+A child row has no time of its own, so it gets the time of its topmost parent row as an extra column. When the parent
+row moves, the child row is transferred to the holding table `hot.<child>_late`. From there, the child dataset's own
+moves take it further.
 
-Each child is thus a typed Iceberg table for which expiry and erasure need nothing new. The parents are locked first, or
-a cascade could delete a child that was committed after the snapshot. Child rows are written once more, and can for a
-while be in another tier than their parent.
+Each child therefore becomes an ordinary Iceberg table, and expiry and erasure work as usual. The cost is that child
+rows are written once more, and may briefly be in a different tier than their parent. Parent rows are locked first.
+Otherwise, a cascading delete could remove a child that was committed after the snapshot.
 
 Rejected alternatives:
 
-- Children as a JSON column of the parent. They would lose their types and their schema evolution.
-- One move for the whole family. Every step, undo and reconciliation would have to handle several copies at once.
+- Storing children in a JSON column of the parent: they would lose their types and their schema evolution.
+- One move for the parent and all children: every step, undo and reconciliation would have to handle several copies at
+  once.
 """
 
 from __future__ import annotations
@@ -31,9 +33,10 @@ _INHERITED_ATTNUM = 2000
 
 
 def foreign_key(connection: Connection, child: Dataset) -> ForeignKey:
-    """Return the foreign key that says which row is a child row's parent. Raises SchemaMismatch if there is none.
+    """Return the foreign key that links a child table to its parent table. Raise SchemaMismatch if there is none.
 
-    Among several keys, the one that the late table is indexed by wins, so that a migration does not change the choice.
+    If there are several, prefer the key for which Tiering's holding table for the child is indexed, so that a migration
+    does not change the choice.
     """
     assert child.parent is not None
     keys = [key for key in referencing_keys(connection, child.parent.table) if key.table == child.table]
@@ -49,7 +52,10 @@ def foreign_key(connection: Connection, child: Dataset) -> ForeignKey:
 
 
 def columns_equal(left: str, columns: Sequence[str], right: str, right_columns: Sequence[str] = ()) -> sql.Composed:
-    """Return the condition that columns of one alias equal the same columns of another, or its `right_columns`."""
+    """Return an SQL condition such as `left.a = right.a AND left.b = right.b`.
+
+    Pass `right_columns` if the columns have different names on the right side.
+    """
     pairs = zip(columns, right_columns or columns, strict=True)
     tests = [sql.SQL("{} = {}").format(sql.Identifier(left, a), sql.Identifier(right, b)) for a, b in pairs]
     return sql.SQL(" AND ").join(tests)
@@ -78,14 +84,17 @@ def join_ancestors(
 
 
 def has_ancestors(connection: Connection, dataset: Dataset) -> bool:
-    """Return whether the tables of all datasets above this one exist."""
+    """Return whether the tables of a child dataset's parent, grandparent and so on all exist."""
     if dataset.parent is None:
         return True
     return partitions.relation_exists(connection, dataset.parent.table) and has_ancestors(connection, dataset.parent)
 
 
 def hot_columns(connection: Connection, dataset: Dataset) -> list[tuple[int, str, str, bool]]:
-    """Return (attnum, name, type, NOT NULL) of the hot table's columns, then of the columns that a child inherits."""
+    """Return (attnum, name, type, NOT NULL) for each column of the application's table.
+
+    For a child table, the columns that Tiering copies from its topmost parent, such as the time, are appended.
+    """
     return with_inherited_columns(connection, dataset, partitions.numbered_columns(connection, dataset.hot_table))
 
 
@@ -131,7 +140,9 @@ def hot_relation(connection: Connection, dataset: Dataset) -> sql.Composable:
 
 
 def count_child_rows(connection: Connection, child: Dataset, where: sql.Composable | None) -> int:
-    """Count the matching rows of a child's table and of its late table."""
+    """Count the matching rows of a child table, including rows in Tiering's holding table that are waiting to be
+    moved.
+    """
     late_tables = map(
         identifier, partitions.existing_relations(connection, [partitions.late_partition(connection, child)])
     )

@@ -1,8 +1,7 @@
 """Predict which rows the constraints of the application's table would reject if the rows were moved back.
 
-The constraints are expressed as SQL conditions on rows that are still in a sealed or late table. Nothing is written.
-
-In a condition, the sealed or late table has the dataset's name as its alias.
+The constraints are translated into SQL conditions on the table that currently holds the rows. In these conditions, that
+table's alias is the dataset's name. Nothing is written.
 """
 
 from __future__ import annotations
@@ -42,11 +41,12 @@ _CHECKS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
 
 @dataclass(frozen=True, slots=True)
 class OutgoingKey:
-    """A foreign key from `columns` to the `referenced` columns of `target`.
+    """A foreign key from a table's `columns` to the `referenced` columns of the table `target`.
 
     Attributes:
-        set_columns: those that SET NULL or SET DEFAULT changes.
-        is_action_certain: False if a missing target may instead have got a new key, with another effect.
+        set_columns: The columns that ON DELETE SET NULL or SET DEFAULT changes.
+        is_action_certain: Whether `on_delete` certainly applies if the referenced row is missing. False if that row's
+            key may have been updated instead, which has a different action.
     """
 
     name: str
@@ -58,7 +58,7 @@ class OutgoingKey:
     is_action_certain: bool
 
     def orphan_condition(self, alias: str) -> sql.Composed:
-        """Return the condition that a row refers to one that does not exist."""
+        """Return an SQL condition that selects the rows whose foreign key refers to a row that does not exist."""
         return sql.SQL('(ROW({}) IS NOT NULL AND NOT EXISTS (SELECT FROM {} "Target" WHERE {}))').format(
             column_list(self.columns, alias),
             identifier(self.target),
@@ -67,7 +67,7 @@ class OutgoingKey:
 
 
 def outgoing_keys(connection: Connection, table: str) -> list[OutgoingKey]:
-    """List a table's validated foreign keys to the tables that this role can read whole."""
+    """List a table's validated foreign keys, except those to tables whose rows the current role cannot all see."""
     return [OutgoingKey(*row) for row in fetch(connection, _REFERENCES, (partitions.regclass(table),))]
 
 
@@ -80,7 +80,7 @@ def has_match(connection: Connection, dataset: Dataset, table: str, condition: s
 
 
 def is_superseded(dataset: Dataset) -> sql.Composable:
-    """Return the condition that the hot table has a newer version of a row."""
+    """Return an SQL condition that selects the moved rows for which the application's table has a newer version."""
     if dataset.append_only:
         return sql.SQL("false")
     key = [name for name in dataset.key if name not in dataset.inherited]
@@ -91,12 +91,12 @@ def is_superseded(dataset: Dataset) -> sql.Composable:
 def find_violations(
     connection: Connection, dataset: Dataset, table: str, piece: sql.Composable
 ) -> tuple[list[str], sql.Composable]:
-    """Find the rows in a piece of `table` that the hot table is certain to reject.
+    """Find the rows of `table` that the application's table would certainly reject, among those that match `piece`.
 
     Return a message for each violated constraint, and an SQL condition that selects those rows. Evaluate the condition
-    under `database_times`.
+    inside `database_times`.
 
-    This is only an optimisation, which avoids trying those rows one by one. It does not cover unique indexes and
+    This is only an optimization, which avoids trying those rows one by one. It does not cover unique indexes or
     triggers.
     """
     hot_table = dataset.hot_table

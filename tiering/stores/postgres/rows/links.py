@@ -1,11 +1,11 @@
 """Find the rows that must be moved together because additional foreign keys connect them.
 
-A link is any foreign key among a table and its children other than a child's key to its parent: a self-reference, a
-cycle, or a child's further key. Rows of the topmost table that are connected by links, directly or through their
-children, form a group.
+A link is any foreign key among a table and its child tables, other than a child's key to its parent. Examples are
+self-references and cycles. The rows of the topmost table that links connect, directly or through their children, form a
+group.
 
-A group is moved out and back in one statement, so no foreign key ever acts or fails. A group that extends beyond its
-unit's time range is not moved. Functions join the caller's transaction.
+A group is moved out, and moved back, in a single statement, so no foreign key cascades or fails. A group that extends
+beyond the time range being moved stays in place. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tiering.stores.postgres.rows.children import foreign_key, join_ancestors
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A foreign key from the table of `source` to that of `target`."""
+    """A foreign key from the table of the dataset `source` to the table of the dataset `target`."""
 
     source: Dataset
     target: Dataset
@@ -36,12 +36,12 @@ class Link:
 
 @dataclass(slots=True)
 class LinkedRows:
-    """The selected rows, as `ctid`s, that foreign keys connect to other rows.
+    """The selected rows that foreign keys connect to other rows, identified by their `ctid`.
 
     Attributes:
-        groups: the groups that consist of chosen rows only.
-        tied: the chosen rows of the other groups.
-        tying_keys: the foreign keys that connect those with rows that were not chosen.
+        groups: The sets of connected rows in which every row is selected, so that they can be moved together.
+        tied: The selected rows that are connected to an unselected row.
+        tying_keys: The foreign keys that connect selected rows to unselected rows.
     """
 
     groups: list[list[str]] = field(default_factory=list)
@@ -50,9 +50,9 @@ class LinkedRows:
 
 
 def list_links(connection: Connection, dataset: Dataset) -> list[Link]:
-    """List the foreign keys within a dataset's family of tables, other than each child's key to its parent.
+    """List the foreign keys among a table and its child tables, other than each child's key to its parent.
 
-    The list is empty for a child dataset, whose own batches do not touch the application's tables.
+    The list is empty for a child dataset, because its own moves do not touch the application's tables.
     """
     members = {} if dataset.parent else {member.table: member for member in dataset.family}
     links = []
@@ -65,7 +65,7 @@ def list_links(connection: Connection, dataset: Dataset) -> list[Link]:
 
 
 def drop_constraints_hint(keys: Sequence[ForeignKey]) -> str:
-    """Return the statements that drop foreign keys, for a message."""
+    """Return `ALTER TABLE … DROP CONSTRAINT` statements for these foreign keys, to show as advice in a message."""
     statements = (f"ALTER TABLE {regclass(key.table)} DROP CONSTRAINT {quote_name(key.name)}" for key in keys)
     return f"`{'; '.join(statements)}`"
 
@@ -112,7 +112,7 @@ def find_linked_rows(
 
 
 def find_keys_from_other_rows(connection: Connection, dataset: Dataset, where: sql.Composable) -> list[ForeignKey]:
-    """List the links by which other rows refer to those that `where` chooses, or to their children."""
+    """List the foreign keys through which other rows refer to the rows that match `where`, or to their child rows."""
     tables = {member.name: member.table for member in dataset.family}
     statement = sql.SQL("SELECT far FROM ({}) pairs (near, far) EXCEPT SELECT ctid::text FROM {} WHERE {} LIMIT 1")
     keys = []
@@ -149,9 +149,10 @@ def find_needed_rows(
 def _select_pairs(
     connection: Connection, link: Link, tables: Mapping[str, str], where: sql.Composable
 ) -> Iterator[sql.Composable]:
-    """Yield one query for each direction of a link, pairing selected rows with the rows that they are linked to.
+    """Yield two queries, one for each direction of a foreign key, that pair the selected rows with the rows they link
+    to.
 
-    Both rows are given as `ctid`s in the topmost table. The second is '' for a child row without a parent.
+    Both rows are given as a `ctid` in the topmost parent table. The second is '' for a child row without a parent.
     """
     top = link.source.root.name
     all_rows: dict[str, sql.Composable] = {name: identifier(table) for name, table in tables.items()}

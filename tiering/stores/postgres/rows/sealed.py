@@ -1,7 +1,7 @@
-"""Manage the holding tables that receive rows moved out of the application's tables in batches.
+"""Manage the holding tables that receive rows while they are moved out of the application's tables in batches.
 
-A sealed table holds the rows of one unit (time range). A late table holds a child's rows until the child's own move.
-Functions that take a connection join its transaction.
+A sealed table holds the rows of one time range during its move. A late table holds a child table's rows from the move
+of their parent rows until the child's own move. Functions that take a connection run in its transaction.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ _WITHHELD = "Rows that their table refuses. See `tiering withheld --help`."
 
 
 def create_companions(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> list[str]:
-    """Create the sealed parent, and a child's late table, unless they exist. Return their names.
+    """Create the tables that hold a dataset's rows during moves, unless they exist, and return their names.
 
-    They have none of the owner's defaults, constraints or indexes, so they depend on no sequence or function.
+    These are the partitioned table `hot.<dataset>_sealed` and, for a child dataset, `hot.<dataset>_late`. They get none
+    of the application's defaults, constraints or indexes, so they do not depend on its sequences or functions.
     """
     columns_sql = sql.SQL(", ").join(
         sql.SQL("{} {}" if c.nullable else "{} {} NOT NULL").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
@@ -64,7 +65,10 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
 
 
 def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
-    """Create a unit's sealed table and return its name. It is writable, has no index, and is visible to readers."""
+    """Create the holding table for a time range's rows during their move, and return its name.
+
+    The table starts out writable and without indexes, and its rows are visible to queries.
+    """
     table = partitions.hot_partition(unit)
     parent = partitions.sealed_parent(dataset.name)
     lock_exclusively(connection, parent)
@@ -74,7 +78,7 @@ def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
 
 
 def seal_late_table(connection: Connection, child: Dataset, unit: Unit) -> str:
-    """Move a unit's rows from a child's late table into a new sealed table, and return the new table's name.
+    """Transfer a time range's child rows from the child's waiting table to a new table for their move. Return its name.
 
     The application's tables are not touched.
     """
@@ -87,7 +91,7 @@ def seal_late_table(connection: Connection, child: Dataset, unit: Unit) -> str:
 
 
 def allow_writes(connection: Connection, table: str) -> None:
-    """Allow writes to a sealed table again."""
+    """Allow writes again to a table that was made read-only for a move."""
     execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {}", table)
     # Any other table comment must stay, because it keeps a conversion from being applied twice.
     if is_withheld(connection, table):
@@ -96,15 +100,15 @@ def allow_writes(connection: Connection, table: str) -> None:
 
 
 def mark_withheld(connection: Connection, table: str) -> None:
-    """Mark a sealed table as containing only rows that the application's table has rejected.
+    """Mark a holding table, in its comment, as containing only rows that the application's table refused to take back.
 
-    The mark distinguishes them from rows that were never tried. `allow_writes` removes it.
+    The comment distinguishes these rows from rows that were never tried. `allow_writes` removes it.
     """
     execute_format(connection, "COMMENT ON TABLE {} IS {}", table, sql.Literal(_WITHHELD))
 
 
 def is_withheld(connection: Connection, table: str) -> bool:
-    """Return whether a table has the mark of `mark_withheld`."""
+    """Return whether a table is marked as containing only rows that the application's table refused to take back."""
     return partitions.read_comment(connection, table) == _WITHHELD
 
 
@@ -136,9 +140,9 @@ def count_rows(
     where: sql.Composable = _ALL_ROWS,
     wait: Callable[[], None] = lambda: None,
 ) -> int:
-    """Count a table's rows that match `where`, using one short transaction per piece of the table.
+    """Count a table's rows that match `where`, using a separate short transaction for each range of pages.
 
-    `wait` is called before each piece. In `where`, the table's alias is the dataset's name.
+    `wait` is called before each range. In `where`, the table's alias is the dataset's name.
     """
     split = split_relation(database, identifier(table), table)
     select = sql.SQL("SELECT count(*) FROM {} {} WHERE {} AND ").format(
@@ -154,9 +158,10 @@ def count_rows(
 
 
 def drop_drained_table(database: Postgres, dataset: Dataset, table: str) -> bool:
-    """Drop a formerly large sealed table if it is now empty, and return whether it was dropped.
+    """Drop a large holding table if all its rows have been removed, and return whether it was dropped.
 
-    Unlike `drop_if_empty`, this scans the table's pages in pieces before taking the lock that blocks readers.
+    Scanning many empty pages takes long. Unlike `drop_if_empty`, this function does that before it takes the lock that
+    blocks readers.
     """
     with database.transaction("drop", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partitions.block_writes(connection, table)
@@ -174,7 +179,7 @@ def drop_drained_table(database: Postgres, dataset: Dataset, table: str) -> bool
 
 
 def drop_if_empty(connection: Connection, dataset: Dataset, table: str) -> bool:
-    """Drop a sealed table that has no rows, and return whether it did."""
+    """Drop a move's holding table if it has no rows, and return whether it was dropped."""
     if partitions.has_rows(connection, table):
         return False
     lock_exclusively(connection, partitions.sealed_parent(dataset.name), table)

@@ -1,4 +1,4 @@
-"""Copy a sealed table's rows into a partition, setting aside the rows that the partition rejects.
+"""Copy moved rows back into a partition, and set aside the rows that its constraints reject.
 
 Functions join the caller's transaction.
 """
@@ -18,7 +18,7 @@ from tiering.stores.postgres.rows.constraints import find_violations
 from tiering.stores.postgres.time_settings import database_times
 
 _POSITIONS_PER_PAGE = 2048
-"""More rows than a page of any block size can hold."""
+"""An upper bound for the number of rows in one PostgreSQL page, whatever the block size."""
 
 
 def sift_rows(
@@ -29,12 +29,13 @@ def sift_rows(
     refused_table: str,
     insert: Callable[[sql.Composable], int],
 ) -> tuple[int, list[str]]:
-    """Insert the rows of one piece of `table`, and copy the rejected rows to `refused_table`.
+    """Insert the rows of `table` that match `piece`, and copy any rows that violate a constraint to `refused_table`.
 
-    `insert` is called with subqueries of the piece. A subquery that fails is bisected to find the rejected rows.
+    `insert` is called with subqueries that select the rows. If a call fails, its rows are split in half repeatedly to
+    find the rejected ones.
 
     Returns:
-        The number of inserted rows, and the causes of the refusals.
+        The number of inserted rows, and the reasons why rows were rejected.
     """
     causes, violation_condition = find_violations(connection, dataset, table, piece)
     columns = column_list(list(partitions.generated_kinds(connection, refused_table)))

@@ -1,9 +1,8 @@
-"""The statements that move batches of rows out of the application's tables, and back into them.
+"""The SQL statements that move batches of rows out of the application's tables, and back into them.
 
-Functions join the caller's transaction.
-
-One statement deletes the rows on one side and inserts them on the other, with their children. Every snapshot therefore
-has each row once, and a concurrent UPDATE or DELETE either precedes the move or finds no row (decision 57).
+A single statement deletes the rows and their child rows on one side, and inserts them on the other. Every snapshot
+therefore contains each row exactly once. A concurrent UPDATE or DELETE either happens before the move or finds no row.
+See design decision 57 in `docs/decisions/`. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ REFUSAL_HINT = (
 
 @dataclass(frozen=True, slots=True)
 class TransferTable:
-    """A table that a batch takes rows from, or returns them to.
+    """One of the tables that a move takes rows from, or returns rows to, in batches.
 
     Attributes:
-        table: the owner's table or, in a child's own move, its late table.
-        holding_table: the sealed, late or temporary table that has the rows once they have left `table`.
-        written: those of its `columns` that an INSERT sets.
-        defaults: column → SQL for the rows that left before it was added with a volatile default.
-        reference: its foreign key to the member above; None for the first.
-        casts: column → its cast from the type in `holding_table` to the type in `table`, if they differ.
+        table: The application's table. In a child dataset's own move, this is the table in which its rows are waiting.
+        holding_table: The table that holds the rows after they have left `table`.
+        written: The subset of `columns` that an INSERT sets, which excludes generated columns.
+        defaults: The default expression of each column that was added with a volatile default after the rows left.
+        reference: The foreign key to the parent table, or None for the topmost table.
+        casts: The cast for each column whose type differs between `holding_table` and `table`.
     """
 
     dataset: Dataset
@@ -55,9 +54,9 @@ class TransferTable:
 
 
 def datasets_in_batch(dataset: Dataset) -> tuple[Dataset, ...]:
-    """List the datasets whose rows are moved by one of this dataset's batches, parents first.
+    """List the datasets whose rows move together when this dataset's rows are moved in batches, parents first.
 
-    A child's batch moves only its own rows, because the rows of its children were moved out earlier.
+    For a child dataset, this is only the dataset itself, because its children's rows were already taken out.
     """
     return (dataset,) if dataset.parent else dataset.family
 
@@ -65,9 +64,9 @@ def datasets_in_batch(dataset: Dataset) -> tuple[Dataset, ...]:
 def read_members(
     connection: Connection, dataset: Dataset, root_holding_table: str, unknown: Collection[tuple[str, str]] = ()
 ) -> Iterator[TransferTable]:
-    """Yield a `TransferTable` for each table that a dataset's batches change.
+    """Yield a description of each table that is changed when a dataset's rows are moved in batches, parents first.
 
-    `unknown` lists, as (dataset name, column name), the columns to include in `TransferTable.defaults`.
+    `unknown` lists the (dataset name, column name) pairs whose missing values are filled in from the column's default.
     """
     for member in datasets_in_batch(dataset):
         late_table = partitions.late_partition(connection, member)
@@ -118,10 +117,11 @@ def lock_free_rows(connection: Connection, members: Sequence[TransferTable], whe
 def move_rows_out(
     connection: Connection, members: Sequence[TransferTable], where: sql.Composable, *, replaces: bool
 ) -> int:
-    """Move the rows that match `where` to the sealed table, and their children to the children's late tables.
+    """Move the rows that match `where`, and their child rows, from the application's tables to Tiering's holding
+    tables.
 
-    Return the number of rows moved, not counting children. With `replaces`, a row overwrites an earlier moved row with
-    the same key, which requires a unique index.
+    Return the number of rows moved, not counting child rows. With `replaces`, a row overwrites a previously moved row
+    with the same key, which requires a unique index.
     """
     first = members[0]
     delete = sql.SQL("{} AS (DELETE FROM {} WHERE {} RETURNING *)")
@@ -140,7 +140,9 @@ def move_rows_out(
 
 
 def delete_with_children(connection: Connection, dataset: Dataset, where: sql.Composable) -> int:
-    """Delete rows of a parent table and their children, whatever the foreign keys' actions. Count the parents."""
+    """Delete the matching rows and their child rows, regardless of ON DELETE actions. Return the number of parent
+    rows.
+    """
     taken_cte = _cte_name("taken", dataset)
     _, *children = read_members(connection, _without_dropped_children(connection, dataset), "")
     steps = [sql.SQL("{} AS (DELETE FROM {} WHERE {} RETURNING *)").format(taken_cte, identifier(dataset.table), where)]
@@ -159,7 +161,7 @@ def _cte_name(kind: str, dataset: Dataset) -> sql.Identifier:
 
 
 def _parent_column(child: Dataset, inherited: str) -> str:
-    """Return the name of an inherited column in the parent's rows."""
+    """Return the name that a column which a child table inherits has in the child's direct parent."""
     return inherited if child.parent and child.parent.parent else child.inherited[inherited]
 
 
@@ -191,7 +193,9 @@ def _store_rows_statement(member: TransferTable, columns: Sequence[str], *, repl
 
 
 def delete_returning(table: str, positions: Sequence[str]) -> sql.Composed:
-    """Return a DELETE … RETURNING for these `ctid`s of a sealed table, to pass as `rows` to `move_rows_back`."""
+    """Return a `DELETE … RETURNING *` statement for the rows with these `ctid`s, to pass as `rows` to
+    `move_rows_back`.
+    """
     return sql.SQL("DELETE FROM {} WHERE {} RETURNING *").format(identifier(table), ctid_condition(positions))
 
 
@@ -202,9 +206,11 @@ def copy_rows_back(
     sources: Mapping[str, str],
     initial: Mapping[str, str | None],
 ) -> int:
-    """Copy a relation's rows back into the table of a dataset that is moved in batches, and return their count.
+    """Copy a relation's rows back into the application's table, with their child rows, and return how many were
+    inserted.
 
-    The arguments are as for `late_rows.return_rows`, and the errors as for `move_rows_back`.
+    `sources` maps each target column to a column of `relation`. `initial` gives the values, as text, of columns that
+    were added later. Raise RowsRefused if a constraint or trigger rejects a row.
     """
     first, *children = read_members(connection, dataset, "")
     values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in initial.items()}
