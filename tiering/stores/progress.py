@@ -19,16 +19,17 @@ Batch = TypeVar("Batch", bound=Sized)
 
 
 class Progress:
-    """Counts the rows of one operation, and logs a line in each interval. Shorter work logs nothing. Thread-safe.
+    """Counts the rows that one operation has processed, and logs its progress every `INTERVAL_SECONDS`.
 
-    Create it on the step's own thread: Prefect finds the run of a log line in that thread's context.
+    An operation that ends sooner logs nothing. The object is thread-safe, but must be created on the thread that runs
+    the flow's step, because Prefect uses that thread's context to assign log lines to a run.
 
     Args:
-        operation: such as "export".
-        subject: such as a unit. It is logged, so it must not name a person.
-        total: the expected rows, or the sum of the `work` that `advance` will be given; 0 if unknown.
-        noun: what is counted, in the singular.
-        clock: returns seconds.
+        operation: The name of the operation, such as "export".
+        subject: What the operation works on, such as a time range. It is logged, so it must not name a person.
+        total: The expected number of rows, or the expected sum of `work` over all calls of `advance`. 0 if unknown.
+        noun: What is counted, in the singular.
+        clock: A function that returns the current time in seconds.
     """
 
     def __init__(
@@ -51,7 +52,11 @@ class Progress:
         self._work = 0.0
 
     def advance(self, rows: int, work: float | None = None) -> None:
-        """Count more rows. `work` is their part of `total`, if that is in another unit, such as pieces or bytes."""
+        """Add `rows` to the count, and log the progress if a log line is due.
+
+        If `total` is not measured in rows, but for example in bytes, `work` is how much of the total these rows make
+        up.
+        """
         with self._lock:
             self._row_count += rows
             self._work += rows if work is None else work
@@ -61,7 +66,7 @@ class Progress:
                 self._context.run(log.info, "%s: %s", self._title, self._describe(now - self._began_at))
 
     def track(self, batches: Iterable[Batch], work: float | None = None) -> Iterator[Batch]:
-        """Yield the batches unchanged, and count their rows. `work` is that of each batch, as in `advance`."""
+        """Yield the batches unchanged, and count their rows. `work` is passed to `advance` for each batch."""
         for batch in batches:
             self.advance(len(batch), work)
             yield batch

@@ -29,7 +29,10 @@ def scratch_database(scratch: Path | None) -> Iterator[sqlite3.Connection]:
 
 
 def open_unlinked_database(scratch: Path | None, schema: str) -> sqlite3.Connection:
-    """Create a database whose file the kernel frees even after a kill. The caller closes it."""
+    """Create a temporary SQLite database with the given schema. The caller closes it.
+
+    The file is deleted while it is open, so the kernel frees its space even if the process is killed.
+    """
     with temporary_directory("tiering-spool-", scratch) as private:
         database = _connect(Path(private))
         database.executescript(schema)
@@ -38,7 +41,7 @@ def open_unlinked_database(scratch: Path | None, schema: str) -> sqlite3.Connect
 
 @contextmanager
 def map_scratch_errors(scratch: Path | None) -> Iterator[None]:
-    """Raise StoreFull or StoreUnavailable for a failure of the disk."""
+    """Translate SQLite's disk errors in the block: StoreFull if the disk is full, and otherwise StoreUnavailable."""
     try:
         yield
     except sqlite3.OperationalError as exc:

@@ -13,11 +13,13 @@ HINT = "Free disk space in the scratch directory, or set TIERING_SCRATCH_DIR to 
 
 
 def require_scratch_space(scratch_dir: Path | None, needed_bytes: int, operation: str, subject: str) -> None:
-    """Require free space in the scratch directory, which defaults to the system's. Nothing is reserved.
+    """Check that the scratch directory has enough free space, without reserving it.
+
+    If `scratch_dir` is None, the system's temporary directory is checked.
 
     Raises:
-        StoreFull: there is less than `needed_bytes`.
-        SettingsError: the directory cannot be read.
+        StoreFull: Less than `needed_bytes` is free.
+        SettingsError: The directory cannot be read.
     """
     directory = scratch_dir or tempfile.gettempdir()
     try:

@@ -1,8 +1,9 @@
-"""End the database requests that make no progress, in place of a statement or socket timeout.
+"""Abort database requests that make no progress. This replaces statement and socket timeouts.
 
-A silent connection may be waiting for hours of healthy work, for a lock, or for a hung server. One thread per process
-asks the server about each request that has been waiting for a while. `postgres/sessions.py` and `mongo/commands.py`
-know how to ask, and how to end a request. docs/reference/timeouts.md has the rules.
+A timeout cannot tell whether a silent connection is waiting for hours of healthy work, for a lock, or for a hung
+server. Instead, one thread per process asks the server about each request that has been waiting for a while.
+`postgres/sessions.py` and `mongo/commands.py` implement how to ask and how to abort a request.
+docs/reference/timeouts.md has the rules.
 """
 
 from __future__ import annotations
@@ -26,16 +27,19 @@ POLLS_PER_LIMIT = 10
 POLL_SECONDS_MAX = 30.0
 ANSWER_SECONDS = 10
 RUN_EXTRA_SECONDS = 300
-"""Extra time that a request may stall within a flow run, so that the run's watchdog acts first.
+"""The extra time for which a request may stall within a flow run, so that the run's watchdog acts first.
 
-A request that this module ends would only be retried.
+If this module aborted the request first, the request would only be retried.
 """
 
 HINT = "Repair the server or end the blocking session, and run again. See docs/reference/timeouts.md."
 
 
 class RequestState(IntEnum):
-    """What a request is doing. Each value multiplies the time limit for which the request may show no progress."""
+    """What a database request is doing, as far as the server shows it.
+
+    Each member's value is a multiplier: a request in that state may show no progress for that many times the limit.
+    """
 
     BLOCKED = 1
     RUNNING = 4  # some phases of healthy work, such as a sort, change no counter
@@ -44,11 +48,11 @@ class RequestState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RequestStatus:
-    """What a server says about a request.
+    """What a database server reports about a request that is in progress.
 
     Attributes:
-        marker: changes as the request advances; None if it is unknown.
-        obstacle: what it waits for, if that is known.
+        marker: A text that changes whenever the request makes progress. None if its progress is unknown.
+        obstacle: What the request is waiting for, if that is known.
     """
 
     state: RequestState
@@ -88,7 +92,7 @@ class WatchedRequest(ABC):
     """The base class for something watched for stalls: a request, or a connection that sends requests in turn.
 
     Attributes:
-        stall_cause: why it was ended; empty if it was not.
+        stall_cause: The reason why the request was aborted, or an empty string if it was not.
     """
 
     def __init__(self, limit_seconds: float) -> None:
@@ -108,10 +112,13 @@ class WatchedRequest(ABC):
 
     @abstractmethod
     def end(self) -> None:
-        """Make the waiting thread fail. It is called again after each poll, for as long as that thread waits."""
+        """Abort the request, so that the thread waiting for it gets an error.
+
+        This is called again after each poll, for as long as that thread is still waiting.
+        """
 
     def poll(self) -> None:
-        """Inspect the request if that is due, and end it if it has stalled."""
+        """Ask the server about the request if the poll interval has passed, and abort the request if it has stalled."""
         now = time.monotonic()
         if not self.is_waiting():
             self._clock = None

@@ -11,14 +11,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 SUFFIX = ".held"
-"""Distinguishes locked directories from those of earlier releases, which took no lock."""
+"""The name suffix of temporary directories that are locked by the process that uses them.
+
+It distinguishes them from the directories of earlier releases, which took no lock.
+"""
 
 
 @contextmanager
 def temporary_directory(prefix: str, parent: Path | None = None) -> Iterator[str]:
-    """Create a private directory and remove it on exit. Also remove those with this prefix that dead processes left.
+    """Create a private temporary directory, and remove it on exit.
 
-    Each use needs its own prefix.
+    Directories with the same prefix that dead processes left behind are removed first. Each place that calls this needs
+    its own prefix.
     """
     with find_abandoned(prefix, parent) as leftovers:
         for leftover in leftovers:
@@ -46,7 +50,10 @@ def locked_directory(prefix: str, parent: Path | None) -> Iterator[Path]:
 
 @contextmanager
 def find_abandoned(prefix: str, parent: Path | None) -> Iterator[list[Path]]:
-    """Yield the directories of `locked_directory` whose processes have died, and hold their locks meanwhile."""
+    """Yield the directories that `locked_directory` created for processes that have since died.
+
+    They are locked until the `with` block ends.
+    """
     with ExitStack() as locks:
         leftovers = []
         for leftover in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*{SUFFIX}"):

@@ -1,10 +1,10 @@
-"""Evaluate a user's SQL, or the constraints of the owner's table, with the time zone and date style of the database.
+"""Run a user's SQL, or a table's constraints, with the database's own time zone and date style instead of Tiering's.
 
-Tiering's sessions are in UTC, so that the text of a value is the same everywhere. Put only the statement that needs
-the other settings inside these blocks. Under a style such as `SQL, DMY`, the server prints Shanghai's zone as `CST`,
-which it may read back as Chicago's, so fetch no dates or definitions there.
+Tiering's sessions use UTC, so that a value is printed the same way everywhere. Put only the statement that needs the
+other settings inside the `with` blocks of this module, and fetch no dates or definitions there. Under a date style such
+as `SQL, DMY`, the server prints Shanghai's zone as `CST`, which it may read back as Chicago's.
 
-Functions join the caller's transaction.
+The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _DATABASE_ZONE = "current_setting('tiering.owner_zone', true)"
 _DATABASE_STYLE = "current_setting('tiering.owner_date_style', true)"
 _SET_TIMES = "set_config('TimeZone', {}, true), set_config('DateStyle', {}, true)"
 SET_DATABASE_TIMES = _SET_TIMES.format(_DATABASE_ZONE, _DATABASE_STYLE)
-"""A select list that applies the database's settings until the transaction ends."""
+"""An SQL select list that switches to the database's own time zone and date style until the transaction ends."""
 
 FIXED_TEXT = "pg_temp.tiering_text"
 """The name of the temporary SQL function that `create_fixed_text_function` creates."""
@@ -48,19 +48,23 @@ _USES_OF_SETTINGS = r"""
                                         OR typcategory = 'D' AND typtype = 'd'),
            EXISTS (SELECT FROM types WHERE typcategory IN ('C', 'D', 'R') OR typname ~ '^_(date|time)')"""
 _DATE_FROM_TEXT = re.compile(r":resulttype (1082|1114|1184) :resultcollid 0 :coerceformat")
-"""Matches a cast through text to `date`, `timestamp` or `timestamptz` in a statement's tree."""
+"""Matches a cast through text to `date`, `timestamp` or `timestamptz` in PostgreSQL's parse tree of a statement."""
 _AT_ABBREVIATION = re.compile(r"zone[\s(]*'(?!UTC|GMT)[A-Z]{3,5}'", re.IGNORECASE)
-"""Matches `AT TIME ZONE 'CST'`. That is IMMUTABLE, yet PostgreSQL 18 looks the name up in the session's zone first."""
+"""Matches a time zone abbreviation in SQL, such as `AT TIME ZONE 'CST'`.
+
+The expression is IMMUTABLE, but it depends on the session: PostgreSQL 18 first looks the abbreviation up in the
+session's time zone.
+"""
 
 
 def read_database_times(connection: Connection) -> TimeSettings:
-    """Return the settings that this session had when it logged in."""
+    """Return the time zone and date style that this session had at login, before Tiering changed them."""
     [(time_zone, date_style)] = fetch(connection, f"SELECT {_DATABASE_ZONE}, {_DATABASE_STYLE}")
     return TimeSettings(time_zone, date_style)
 
 
 def set_database_times(connection: Connection) -> None:
-    """Use the database's settings until the transaction ends."""
+    """Switch to the database's own time zone and date style until the transaction ends."""
     execute(connection, f"SELECT {SET_DATABASE_TIMES}")
 
 
@@ -109,7 +113,10 @@ def _restoring_times(connection: Connection) -> Iterator[None]:
 
 
 def create_fixed_text_function(connection: Connection) -> None:
-    """Create FIXED_TEXT, which prints any value as Tiering's own sessions do, whatever the caller's settings."""
+    """Create a temporary SQL function that prints any value in Tiering's time zone and date style.
+
+    The function's name is `FIXED_TEXT`. Its result does not depend on the session's time zone or date style.
+    """
     statement = f"""CREATE FUNCTION {FIXED_TEXT}(anyelement) RETURNS text STRICT STABLE LANGUAGE plpgsql
                     SET TimeZone = %s SET DateStyle = %s AS 'BEGIN RETURN pg_catalog.concat($1); END'"""
     execute(connection, statement, (TIERING_TIMES.time_zone, TIERING_TIMES.date_style))
@@ -146,7 +153,10 @@ def may_differ_in_psql(connection: Connection, select: str, settings: SqlSetting
 
 
 def _parse_select(connection: Connection, select: str, times: TimeSettings) -> tuple[list[str], str, tuple[bool, ...]]:
-    """Return the values of a SELECT's constants, its tree, and the row of `_USES_OF_SETTINGS`."""
+    """Have the server parse a SELECT under the given time settings, without running it.
+
+    Returns the values of its constants, its parse tree, and the flags that the query `_USES_OF_SETTINGS` finds for it.
+    """
     execute(connection, "SAVEPOINT probe")
     try:
         with owner_settings(connection), use_times(connection, times):

@@ -52,13 +52,14 @@ _HEAPS = f"""{catalog.TREE}
 
 @dataclass(frozen=True, slots=True)
 class Heap:
-    """A table without partitions, or one partition.
+    """The size and statistics of one physical table: an unpartitioned table, or one partition.
 
     Attributes:
-        is_analyzed: whether it has statistics on the time, from when it had about its present size.
-        is_plain: whether we can read it by `ctid`, unlike a hypertable or a foreign table.
-        insert_count, change_count: the server's counters of inserted rows, and of updated and deleted ones.
-        is_modified: whether it was written since its last ANALYZE.
+        is_analyzed: Whether the time column has planner statistics from when the table was about its current size.
+        is_plain: Whether Tiering can read the table by `ctid`, which it cannot for a hypertable or a foreign table.
+        insert_count: The server's counter of rows inserted into the table.
+        change_count: The server's counter of rows updated or deleted in the table.
+        is_modified: Whether the table has been written to since its last ANALYZE.
     """
 
     name: str
@@ -74,7 +75,7 @@ class Heap:
 
 @dataclass(frozen=True, slots=True)
 class LargeTable:
-    """A table that is too large to read routinely, and its indexes on the time."""
+    """A table that is too large to scan routinely, with its partitions and the kinds of index on its time column."""
 
     name: str
     heaps: tuple[Heap, ...]
@@ -93,7 +94,7 @@ class LargeTable:
 
     @property
     def is_unordered(self) -> bool:
-        """Whether its times must be estimated, because no index returns them in order."""
+        """Whether the table's times must be estimated, because no index returns its rows in time order."""
         return not self.has_btree and all(heap.is_plain for heap in self.heaps)
 
 
@@ -113,7 +114,10 @@ class HeapTimes:
 
 @dataclass(frozen=True, slots=True)
 class PeriodCount:
-    """The number of rows that a search found in one hour or day. For undated rows, the times are None."""
+    """The number of matching rows in one hour or day, and the time of the newest of them.
+
+    For the rows that have no valid time, `begin` and `newest` are None.
+    """
 
     begin: datetime | None
     row_count: int
@@ -123,7 +127,7 @@ class PeriodCount:
 def find_large_table(
     connection: Connection, table: str, dataset: Dataset, small_pages_max: int = SMALL_PAGES_MAX
 ) -> LargeTable | None:
-    """Describe a table from the catalog; None if it is small or does not exist."""
+    """Describe a large table from the system catalog. Return None if the table is small or does not exist."""
     arguments = {"table": partitions.regclass(table), "column": dataset.time_column}
     if catalog.count_pages(connection, table) <= small_pages_max:
         return None
@@ -183,7 +187,10 @@ def _describe_heap(connection: Connection, heap: Heap, dataset: Dataset, last_ti
 
 
 def newest_time(heap_times: Sequence[HeapTimes]) -> datetime | None:
-    """Return the newest of these times. A newer row may have been written into the middle of the table."""
+    """Return the newest time in the given statistics and samples, or None if they have none.
+
+    This is an estimate, because a newer row may have been written into the middle of the table's file.
+    """
     known_times: list[datetime] = []
     for heap in heap_times:
         known_times += [*heap.bounds, *heap.common, *heap.last_times]
@@ -213,7 +220,7 @@ def last_rows_condition(connection: Connection, heap: Heap) -> sql.Composable:
 
 
 def pages_condition(begin: int, end: int, first_item: int = 0) -> sql.Composed:
-    """Return the condition for the rows in a range of pages."""
+    """Return an SQL condition on `ctid` that selects the rows in the pages from `begin` up to, but excluding, `end`."""
     return sql.SQL("ctid >= {}::tid AND ctid < {}::tid").format(
         sql.Literal(f"({begin},{first_item})"), sql.Literal(f"({end},0)")
     )
@@ -288,7 +295,7 @@ def outside_condition(dataset: Dataset, first: datetime, last: datetime) -> sql.
 def count_periods(
     connection: Connection, table: str, dataset: Dataset, edges: Sequence[datetime], where: sql.Composable
 ) -> list[PeriodCount]:
-    """Count the matching rows by `times.period_start`."""
+    """Count the rows that match `where` per hour or day. `edges` adds boundaries, as in `times.period_start`."""
     execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL max_parallel_workers_per_gather = 0")
     value = sql.Identifier(dataset.time_column)
     time = times.as_timestamptz(dataset, value)
@@ -301,7 +308,10 @@ def count_periods(
 def count_periods_by_brin(
     connection: Connection, table: LargeTable, dataset: Dataset, edges: Sequence[datetime], where: sql.Composable
 ) -> tuple[list[PeriodCount], int] | None:
-    """Like `count_periods`, and also return the pages read. None if it would hold its snapshot for too long."""
+    """Count the matching rows per hour or day using a BRIN index, and return the counts and the number of pages read.
+
+    Returns None if the query takes longer than `BRIN_SECONDS_MAX`, because it would hold its snapshot for too long.
+    """
     fetched_query = f"""{catalog.TREE} SELECT sum(pg_stat_get_xact_blocks_fetched(id))::bigint FROM tree
                         WHERE current_setting('track_counts')::boolean"""
     arguments = {"table": partitions.regclass(table.name)}

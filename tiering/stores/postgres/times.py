@@ -23,23 +23,29 @@ def _axis_of(dataset: Dataset | str) -> TimeAxis:
 
 
 def bound_literal(dataset: Dataset | str, at: datetime) -> sql.Composable:
-    """Return a unit's bound as a value of the time column. Untyped text is valid for every date and time type."""
+    """Return the boundary of a time range as an SQL literal that can be compared with the dataset's time column.
+
+    Dates and times are written as untyped text, which is valid for every date and time type.
+    """
     return sql.Literal(_axis_of(dataset).bound(at))
 
 
 def unit_condition(unit: Unit, dataset: Dataset | str) -> sql.Composed:
-    """Return the condition for a unit's rows."""
+    """Return an SQL condition that selects the rows in one unit (time range)."""
     column = sql.Identifier(dataset.time_column if isinstance(dataset, Dataset) else dataset)
     return _range_condition(dataset, column, unit.begin, unit.end)
 
 
 def dated_condition(dataset: Dataset) -> sql.Composed:
-    """Return the condition for rows whose time is within the supported range of years."""
+    """Return an SQL condition that selects the rows whose time is within the supported range of years."""
     return _range_condition(dataset, sql.Identifier(dataset.time_column), *DATED_RANGE)
 
 
 def bounds_condition(dataset: Dataset | str, value: sql.Composable, begin: datetime, end: datetime) -> sql.Composed:
-    """Return an SQL condition that a value sorts within [begin, end). A key without a valid time can match too."""
+    """Return an SQL condition that `value` sorts within [begin, end).
+
+    If the time is encoded in a key, a key that contains no valid time can match too.
+    """
     return sql.SQL("{0} >= {1} AND {0} < {2}").format(value, bound_literal(dataset, begin), bound_literal(dataset, end))
 
 
@@ -56,19 +62,25 @@ def _range_condition(dataset: Dataset | str, value: sql.Composable, begin: datet
 
 
 def newest_value_query(dataset: Dataset, table: sql.Composable) -> sql.Composed:
-    """Return the query for the greatest dated value in a table. PostgreSQL has no max(uuid)."""
+    """Return a query for the greatest value in a table's time column, ignoring values that are not a valid time.
+
+    It uses ORDER BY and LIMIT, because PostgreSQL has no max(uuid).
+    """
     select = sql.SQL("SELECT {} FROM {} WHERE {} ORDER BY 1 DESC LIMIT 1")
     return select.format(sql.Identifier(dataset.time_column), table, dated_condition(dataset))
 
 
 def as_timestamptz(dataset: Dataset, value: sql.Composable) -> sql.Composed:
-    """Convert a value of the time column to timestamptz, in a session in UTC. Undated numbers and keys give NULL."""
+    """Return SQL that converts a value of the time column to timestamptz. The session must be in UTC.
+
+    A number or key that contains no valid time is converted to NULL.
+    """
     template = sql.SQL(time_axis(dataset).timestamptz_sql("{0}", "{1}"))
     return template.format(value, _range_condition(dataset, value, *DATED_RANGE))
 
 
 def trigger_time(dataset: Dataset, kind: Kind, row: str) -> sql.Composed:
-    """Return the time of a trigger's `old` or `new` row, whatever the writer's time zone."""
+    """Return SQL for the time of a trigger's `old` or `new` row, independent of the writing session's time zone."""
     value = sql.SQL("{}.{}").format(sql.SQL(row), sql.Identifier(dataset.time_column))
     template = sql.SQL(time_axis(dataset).trigger_time_sql("{0}", "{1}", kind))
     return template.format(value, _range_condition(dataset, value, *DATED_RANGE))

@@ -1,6 +1,7 @@
-"""Check moved rows against a hot table's unique indexes, which PostgreSQL enforces only among hot rows.
+"""Check rows that were moved out of the application's table against that table's unique indexes.
 
-Functions join the caller's transaction.
+PostgreSQL enforces those indexes only among the rows that are still in the table. The functions run in the caller's
+transaction.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ class UniqueIndex:
     """A unique index, described as SQL fragments with which other tables can be searched for duplicates.
 
     Attributes:
-        parts: the names of its columns, and the text of its expressions.
-        values, condition: SQL for the list of those, and for the rows in which they must be unique.
-        is_plain: whether it has neither an expression nor a WHERE clause.
+        parts: The names of the index's columns, and the text of its expressions.
+        values: The index's columns and expressions as an SQL select list.
+        condition: An SQL condition that selects the rows in which the values must be unique.
+        is_plain: Whether the index has neither an expression nor a WHERE clause.
     """
 
     name: str
@@ -60,18 +62,21 @@ def list_unguarded_indexes(connection: Connection, dataset: Dataset) -> list[Uni
 
 
 def count_repeated_values(connection: Connection, index: UniqueIndex, table: str) -> int:
-    """Count the values that a table has more than once."""
+    """Count the values of a unique index that occur more than once in a table."""
     return _count_values(connection, index, "SELECT FROM {2} WHERE {1} GROUP BY {0} HAVING count(*) > 1", table)
 
 
 def count_shared_values(connection: Connection, index: UniqueIndex, relation: sql.Composable, table: str) -> int:
-    """Count the values that both a relation and a table have."""
+    """Count the values of a unique index that occur both in `relation` and in `table`."""
     template = "SELECT {0} FROM {2} WHERE {1} INTERSECT SELECT {0} FROM {3} WHERE {1}"
     return _count_values(connection, index, template, table, relation)
 
 
 def _count_values(connection: Connection, index: UniqueIndex, template: str, table: str, *more: sql.Composable) -> int:
-    """Count the rows of a query over an index's values. Warns if the index cannot be evaluated here."""
+    """Count the rows that a query template returns when it is filled in with an index's columns and condition.
+
+    Logs a warning and returns 0 if the index's expressions cannot be evaluated in this database.
+    """
     values = sql.SQL(template).format(sql.SQL(index.values), sql.SQL(index.condition), identifier(table), *more)
     statement = sql.SQL("SELECT count(*) FROM ({}) counted").format(values)
     execute(connection, "SAVEPOINT count_values")
@@ -84,7 +89,10 @@ def _count_values(connection: Connection, index: UniqueIndex, template: str, tab
 
 
 def has_repeated_key(connection: Connection, dataset: Dataset, table: str) -> bool:
-    """Return whether two rows of a sealed table share the dataset's key."""
+    """Return whether two rows have the same key in a sealed table, the read-only table that holds rows during a move.
+
+    Always returns False for any other table, and for an append-only dataset.
+    """
     if dataset.append_only or parent_table(connection, table) != sealed_parent(dataset.name):
         return False
     statement = sql.SQL("SELECT FROM {} GROUP BY {} HAVING count(*) > 1 LIMIT 1")

@@ -1,4 +1,4 @@
-"""PostgreSQL URLs as providers give them: their parameters, and the settings in the parameter `options`.
+"""Parse PostgreSQL connection URLs, including lists of hosts and the server settings in the `options` parameter.
 
 Source: https://www.postgresql.org/docs/18/libpq-connect.html#LIBPQ-PARAMKEYWORDS
 """
@@ -28,7 +28,7 @@ _URL_HINT = (
 
 
 def parse_url(url: SecretStr, name: str) -> dict[str, Any]:
-    """Return the parameters with which to connect to a URL. `name` is for messages.
+    """Parse a PostgreSQL URL into libpq connection parameters. `name` identifies the URL in error messages.
 
     Raises:
         SettingsError: the URL is malformed. The message does not include it.
@@ -51,10 +51,12 @@ def parse_url(url: SecretStr, name: str) -> dict[str, Any]:
 
 
 def split_hosts(parameters: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the parameters for each host of a list. As in libpq, a single port applies to all.
+    """Split connection parameters that list several hosts into one set of parameters per host.
+
+    As in libpq, a single port applies to all hosts.
 
     Raises:
-        SettingsError: the lists differ in length.
+        SettingsError: The lists of hosts and ports differ in length.
     """
     lists = {name: str(parameters[name]).split(",") for name in _ADDRESS_PARAMETERS if parameters.get(name)}
     host_count = len(lists.get("hostaddr") or lists.get("host") or [""])
@@ -96,15 +98,17 @@ def system_ca_file() -> str:
 
 
 def format_options(settings: Mapping[str, str]) -> str:
-    """Write settings as the value of `options`."""
+    """Format server settings as the value of libpq's `options` parameter: `-c name=value` for each."""
     return " ".join("-c " + re.sub(r"([\s\\])", r"\\\1", f"{name}={value}") for name, value in settings.items())
 
 
 def parse_options(options: str) -> dict[str, str]:
-    """Return the settings in a value of `options`. A word without a dash is for a proxy, and is skipped.
+    """Parse the value of libpq's `options` parameter into server settings.
+
+    A word that does not start with a dash is meant for a proxy, and is skipped.
 
     Raises:
-        SettingsError: it has a switch other than `-c name=value` and `--name=value`.
+        SettingsError: The value has a switch other than `-c name=value` and `--name=value`.
     """
     escaped_words = re.findall(r"(?:\\.|[^\s\\])+", options, flags=re.DOTALL | re.ASCII)
     words = (re.sub(r"\\(.)", r"\1", word, flags=re.DOTALL) for word in escaped_words)

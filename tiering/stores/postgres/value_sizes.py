@@ -1,4 +1,7 @@
-"""The sizes of values as a client receives them. On disk a value can be 250 times smaller, because TOAST compresses."""
+"""Measure the size of PostgreSQL values as a client receives them.
+
+The size on disk cannot be used, because TOAST compression can make a value 250 times smaller.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,18 @@ from tiering.stores.postgres.partitions import regclass
 
 VARIABLE_KINDS = (Kind.TEXT, Kind.BYTES, Kind.EXACT_TEXT)
 FORMATTED_BYTES_MIN = 16 << 10
-"""A value for `stored_bytes_min` when an estimate suffices. TOAST never shrinks over 4 MiB to less than this."""
+"""The value to pass as `stored_bytes_min` when an estimate of the size is enough.
+
+TOAST never compresses a value of over 4 MiB to less than this, so such values are still measured exactly.
+"""
 
 
 def value_size(column: Column, stored_bytes_min: int = 0) -> sql.Composable:
-    """Return the SQL for the size of a variable-length value; 0 for NULL.
+    """Return SQL for the size in bytes of a variable-length column's value, which is 0 for NULL.
 
-    Text and `bytea` have their size in a header. Other types must be formatted, which is slow, so the stored size
-    stands in for a value that is below `stored_bytes_min`, or short and not compressed.
+    Text and `bytea` have their size in a header. Other types must be converted to text to be measured, which is slow.
+    Their size on disk is therefore used instead if it is below `stored_bytes_min`, or if the value is short and not
+    compressed.
     """
     name = sql.Identifier(column.name)
     if column.kind is not Kind.EXACT_TEXT:
@@ -38,7 +45,7 @@ def row_size(columns: Sequence[Column], stored_bytes_min: int = 0) -> sql.Compos
 
 
 def measure_largest_row(connection: Connection, table: str | sql.Composable, columns: Sequence[Column]) -> int:
-    """Return the largest `row_size` in a table or subquery."""
+    """Return the size in bytes of the largest row in a table or subquery, counting only variable-length values."""
     if not any(column.kind in VARIABLE_KINDS for column in columns):
         return 0
     rows = identifier(table) if isinstance(table, str) else table
@@ -46,7 +53,7 @@ def measure_largest_row(connection: Connection, table: str | sql.Composable, col
 
 
 def has_toast_data(connection: Connection, table: str) -> bool:
-    """Return whether a table or its partitions store values out of line. Without that, no row is above 2 MB."""
+    """Return whether a table or its partitions have any data in TOAST tables. If not, no row is larger than 2 MB."""
     statement = """WITH RECURSIVE tree (oid) AS (
                        SELECT to_regclass(%s)::oid
                        UNION ALL SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)

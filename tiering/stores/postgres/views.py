@@ -1,4 +1,7 @@
-"""DDL for the live views and their marker tables, which never have rows. Functions join the caller's transaction."""
+"""Create and replace the live views, which show a dataset's rows across tiers, and the marker tables that they use.
+
+Marker tables never have rows. The functions run in the caller's transaction.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +51,10 @@ _PARSING_SETTINGS = """
 
 
 def replace_view(connection: Connection, name: str, rows: sql.Composable, *, is_barrier: bool) -> None:
-    """Create or replace a view, as a `security_barrier` view if requested. It keeps its grants and its comment.
+    """Create or replace a view, keeping its grants and its comment. `is_barrier` makes it a `security_barrier` view.
 
-    Only if a column was renamed, dropped or retyped is it dropped first, which fails if other views depend on it.
+    If a column was renamed, dropped or changed its type, the view must be dropped first, which fails if other views
+    depend on it.
     """
     create = "CREATE OR REPLACE VIEW {} " + ("WITH (security_barrier) AS {}" if is_barrier else "AS {}")
     execute(connection, "SAVEPOINT replace_view")
@@ -112,9 +116,10 @@ def read_collations(connection: Connection, dataset: Dataset) -> dict[str, sql.C
 
 
 def read_base_types(connection: Connection, types: Mapping[str, str], views: Sequence[str]) -> dict[str, str]:
-    """Given column → type, return the base types of the domains and of the arrays of domains.
+    """Return column name → base type, for the columns in `types` whose type is a domain or an array of domains.
 
-    A column is left out if one of the views has it as a domain, and cannot be dropped because objects depend on it.
+    A column is left out if one of `views` already has it as a domain, and that view cannot be dropped because other
+    objects depend on it.
     """
     with qualified_names(connection):
         return dict(fetch(connection, _BASE_TYPES, (list(types), list(types.values()), list(map(regclass, views)))))
@@ -130,7 +135,7 @@ def find_columns_parsed_by(connection: Connection, columns: Sequence[Column], se
 
 
 def read_owner(connection: Connection, name: str) -> str:
-    """Return the role that owns a view, or that would if it were created now."""
+    """Return the role that owns a view, or the current user if the view does not exist yet."""
     owner = (
         "SELECT coalesce((SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass(%s)), current_user)"
     )
@@ -138,7 +143,7 @@ def read_owner(connection: Connection, name: str) -> str:
 
 
 def become_role(connection: Connection, role: str) -> bool:
-    """Act as a role until the transaction ends. Return False if the session is not a member of it."""
+    """Switch to a role until the transaction ends. Return False, and do nothing, if the user is not a member of it."""
     return bool(fetch(connection, "SELECT set_config('role', %s, true) WHERE pg_has_role(%s, 'MEMBER')", (role, role)))
 
 
@@ -152,7 +157,10 @@ def marker_table(dataset: str, *, by_range: bool) -> str:
 
 
 def create_marker(connection: Connection, dataset: Dataset, time_type: str, *, by_range: bool) -> None:
-    """Create a marker table, unless it exists. A trigger on the ledger maintains its partitions (ledger_3.sql)."""
+    """Create the empty marker table that a dataset's live view uses, unless it exists.
+
+    A trigger on Tiering's metadata tables maintains the marker table's partitions (ledger_3.sql).
+    """
     marker = marker_table(dataset.name, by_range=by_range)
     create = "CREATE TABLE {} (at {}, half integer)"
     if relation_exists(connection, marker):

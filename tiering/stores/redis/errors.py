@@ -50,7 +50,7 @@ def connect_node(url: SecretStr, seconds: float = 10.0, **options: Any) -> Any:
 
 
 def _find_seed(url: SecretStr, seconds: float) -> SecretStr:
-    """Return the URL of the first seed node that responds. A single one is not contacted."""
+    """Return the URL of the first node listed in `url` that responds. If only one is listed, it is not contacted."""
     seeds = [url_of_node(url, host, port) for host, port in parse_redis_url(url).seeds]
     if len(seeds) == 1:
         return seeds[0]

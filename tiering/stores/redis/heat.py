@@ -1,11 +1,17 @@
-"""Access counters with exponential decay, in a Redis Cluster or a standalone server.
+"""Count in Redis how often data is read, with counters that decay exponentially so that recent reads weigh most.
 
-There is one hash per dataset and epoch, with fields for `since`, the dataset, its units and its symbols. A counter is
-the sum of weight * 2^((t - epoch start) / half-life). This forward decay makes counting a single atomic addition, in
-any order and without a read first. Reading scales the sum back to the requested time. Epochs before the previous one
-weigh 2^-32 or less and are left to their TTL, which together with `FIELDS_MAX` bounds the memory.
+Time is divided into epochs of `EPOCH_HALF_LIVES` half-lives. There is one Redis hash per dataset and epoch. Its fields
+are the time when counting began (`since`), and counters for the dataset, each of its units (time ranges) and each
+symbol.
 
-If the counters are lost, no data is: placement (lifecycle/plan/placement.py) then changes nothing.
+A counter is the sum of weight * 2^((t - epoch start) / half-life). With this "forward decay", counting is a single
+atomic addition, which works in any order and needs no read first. Reading scales the sum back to the requested time.
+Epochs before the previous one weigh 2^-32 or less, and are left to expire by their TTL. The TTL and `FIELDS_MAX`
+together limit the memory used.
+
+Losing the counters loses no data. The code that chooses tiers by usage (lifecycle/plan/placement.py) then changes
+nothing.
+
 Source: Cormode, Shkapenyuk, Srivastava, Xu: "Forward Decay", ICDE 2009.
 """
 
@@ -30,10 +36,16 @@ from tiering.model import Heat
 log = logging.getLogger(__name__)
 
 EPOCH_HALF_LIVES = 32
-"""The length of an epoch. Sums stay below 2^32 times their count, which the server's 64-bit mantissa holds exactly."""
+"""The number of half-lives after which the counters start again in a new Redis hash. This period is an epoch.
+
+A counter therefore stays below 2^32 times the number of accesses, which Redis's 64-bit mantissa holds exactly.
+"""
 
 FIELDS_MAX = 50_000
-"""Fields per hash, about 4 MB. Beyond this, only existing units and symbols are counted."""
+"""The maximum number of counters in one Redis hash, which is then about 4 MB.
+
+Once a hash is full, only the time ranges and symbols that already have a counter are counted.
+"""
 
 TIMEOUT_SECONDS = 0.25
 REST_SECONDS = 30.0
@@ -71,8 +83,8 @@ class HeatCounters:
     """Records and reads, in Redis, how often data is accessed. Connects lazily and is thread-safe.
 
     Args:
-        url: a server or any cluster node; None if there is no Redis.
-        rest_seconds: how long `touch` skips Redis after a failure.
+        url: The URL of a standalone server or of any cluster node. None if there is no Redis.
+        rest_seconds: How long `touch` stops using Redis after a failure.
     """
 
     def __init__(
@@ -112,7 +124,11 @@ class HeatCounters:
             client.eval(script, count, *arguments)
 
     def command(self, touch: HeatTouch) -> tuple[Any, ...]:
-        """Build the command that counts an access, for callers with their own connection. Validates like `record`."""
+        """Build the Redis command that counts an access, for callers that have their own connection.
+
+        Raises:
+            ValueError: A weight is not a positive number.
+        """
         symbols = touch.symbols if isinstance(touch.symbols, Mapping) else dict.fromkeys(touch.symbols, touch.weight)
         weights = {"dataset": touch.weight}
         weights |= {f"u:{_unix_seconds(begin):.0f}": touch.weight for begin in touch.units}
@@ -162,9 +178,11 @@ class HeatCounters:
     # -- reading -------------------------------------------------------------------------------------------
 
     def read(self, dataset: str, now: datetime) -> Heat:
-        """Return a dataset's accesses per day at `now`: the steady rates that would produce the current counters.
+        """Return how many times per day a dataset, its time ranges and its symbols are being accessed at `now`.
 
-        After one to two epochs without counts, the heat is unknown rather than zero: its readers may not be counting.
+        Each figure is the steady rate that would produce the current counter. If nothing has been counted for one to
+        two epochs (32 to 64 half-lives), the result is "unknown" rather than zero, because the dataset's readers may
+        not be reporting their accesses.
 
         Raises:
             StoreUnavailable: Redis is not configured or does not respond.
@@ -188,7 +206,10 @@ class HeatCounters:
         )
 
     def _rate_factor(self, epoch: int, now: datetime) -> float:
-        """Return the factor from an epoch's sums to accesses per day: the decay to `now`, times ln 2 per half-life."""
+        """Return the factor that converts the counters of an epoch to accesses per day at `now`.
+
+        It is the decay from the start of the epoch to `now`, times ln 2 divided by the half-life in days.
+        """
         half_life = self._half_life.total_seconds()
         decay = 2.0 ** ((epoch * self._epoch.total_seconds() - _unix_seconds(now)) / half_life)
         return float(decay * math.log(2) * 86400 / half_life)

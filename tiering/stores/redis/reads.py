@@ -1,7 +1,8 @@
-"""The Redis stream that buffers the read log: one entry per client and minute, until it is collected.
+"""Buffer the log of cache reads in a Redis stream until it is collected. Each client adds one entry per minute.
 
-An entry counts reads by key and reader, in msgpack, which cannot carry code. The stream is trimmed to ENTRIES_MAX;
-losing it costs only training data. A reader is a random number that only the key `reader:{user_id}` links to a user.
+An entry counts reads by key and reader. It is encoded in msgpack, which cannot carry code. The stream is trimmed to
+`ENTRIES_MAX` entries, and losing it only costs training data for the model that preloads the cache. A reader is
+identified by a random number, which only the Redis key `reader:{user_id}` links to a user.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ Entries are typically 3 kB and at most 30 kB.
 
 LOG_PREFIX = "reads/"
 MODEL_PREFIX = "preload/"
-"""The key prefixes of the read log and of the preload models in the lake's bucket.
+"""The key prefixes, in the cold tier's bucket, of the log of cache reads and of the models that preload the cache.
 
-The sweep deletes objects that are older than `LOG_RETENTION`.
+The cleanup job deletes objects under them that are older than `LOG_RETENTION`.
 """
 
 LOG_RETENTION = timedelta(days=60)
@@ -60,13 +61,13 @@ class MinuteOfReads:
 
 
 def encode_entry(at: int, reads: Mapping[tuple[str, int], int]) -> bytes:
-    """Encode an entry from a mapping of (key, reader) → reads."""
+    """Encode one stream entry from its Unix time and a mapping of (key, reader) → number of reads."""
     keys, readers = zip(*reads, strict=True) if reads else ((), ())
     return zlib.compress(msgpack.packb((at, keys, readers, tuple(reads.values()))), 1)
 
 
 def decode_entry(entry: str, data: bytes) -> MinuteOfReads:
-    """Decode an entry. Raises CorruptCopy if it is not in this format."""
+    """Decode a stream entry that `encode_entry` wrote. Raises CorruptCopy if the data is not in that format."""
     try:
         payload = zlib.decompressobj().decompress(data, _UNPACKED_BYTES_MAX)
         check_msgpack_nesting(payload)
@@ -100,7 +101,9 @@ def trim_stream(redis: HeatCounters, last_entry: str) -> None:
 
 
 def model_objects(objects: Bucket) -> set[str]:
-    """List the newest preload manifest and the objects that it refers to. The sweep keeps them, however old.
+    """Return the object keys of the newest cache preload model: its manifest and the files that the manifest lists.
+
+    The cleanup job keeps these objects, however old they are.
 
     Raises:
         CorruptCopy: the manifest cannot be read.

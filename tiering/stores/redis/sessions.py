@@ -1,7 +1,9 @@
-"""The storage format of sessions, chosen so that a full Redis evicts cached values but never a session.
+"""Store user sessions in Redis in such a way that a full Redis evicts cached values but never a session.
 
-A `volatile-…` policy evicts only keys with a TTL. Under such a policy a session has no TTL: its expiry time precedes
-its value, readers check it, and the sweep removes expired sessions. Under any other policy Redis expires the key.
+A `volatile-…` eviction policy evicts only keys with a TTL. Under such a policy a session therefore has no TTL. Instead,
+its expiry time is stored in front of its value, readers check that time, and the cleanup job removes expired sessions.
+Under any other policy the key has a normal TTL.
+
 Source: https://redis.io/docs/latest/develop/reference/eviction/
 """
 
@@ -15,9 +17,12 @@ from tiering.stores.redis.heat import HeatCounters
 KEYS = "session:*"
 _PLAIN = b"S"
 _DATED = b"E"
-"""A session's first byte. It differs from those of cache entries (access/stores/cache/entries.py)."""
+"""The first byte of a stored session: `_DATED` if an expiry time follows, and `_PLAIN` if the key has a TTL.
+
+Both differ from the first bytes of cache entries (access/stores/cache/entries.py).
+"""
 _HEADER_BYTES = 13
-"""The header of a dated session: the first byte, and the expiry time as a 12-digit Unix timestamp."""
+"""The length of the header of a session without a TTL: one type byte, and the expiry as a 12-digit Unix time."""
 _BATCH_SIZE = 1000
 
 _PUT = """
@@ -36,7 +41,7 @@ return redis.call('UNLINK', KEYS[1])
 
 
 def is_session_key(key: bytes) -> bool:
-    """Return whether a key matches KEYS."""
+    """Return whether a Redis key is the key of a user session."""
     return key.startswith(b"session:")
 
 

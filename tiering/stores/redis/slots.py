@@ -1,4 +1,4 @@
-"""Redis Cluster slots: read their owners, measure their CPU cost, and migrate them online.
+"""Read which master owns each Redis Cluster slot, measure the slots' CPU cost, and migrate slots without downtime.
 
 Each key migrates atomically, and clients are redirected with ASK meanwhile. An interrupted migration is found in the
 cluster's own state and resumed.
@@ -27,14 +27,14 @@ SLOTS_AT_ONCE = 256
 KEYS_AT_ONCE = 256
 KEYS_AT_FIRST = 16
 PAUSE_SECONDS = 0.01
-"""MIGRATE blocks the source master. After a batch that took longer than this, the batch size is halved."""
+"""The longest that one MIGRATE batch should block the source master. After a slower one, the batch size is halved."""
 
 MIGRATE_MS = 5000
 REPLICA_MS = 100
 _STATISTICS = "cluster-slot-stats-enabled"
 
 Move = tuple[int, ClusterMaster, ClusterMaster]
-"""Slot, source, target."""
+"""One slot migration: the slot, the master that it leaves, and the master that receives it."""
 
 
 def read_topology(url: SecretStr, *, with_empty: bool = False) -> ClusterTopology:
@@ -74,7 +74,7 @@ def _list_masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[Cluste
 
 
 def slot_owners(topology: ClusterTopology) -> list[ClusterMaster | None]:
-    """List each slot's master."""
+    """Return a list, indexed by slot number, of the master that owns each slot, or None if no master does."""
     by_slot: list[ClusterMaster | None] = [None] * SLOTS
     for master in topology.masters:
         for begin, end in master.slots:
@@ -145,9 +145,10 @@ def unfinished_migrations(url: SecretStr, topology: ClusterTopology) -> list[Mov
 
 
 def finish_moves(url: SecretStr, topology: ClusterTopology) -> tuple[tuple[int, ...], int]:
-    """Finish open migrations with `move_slots`. Return their slots and the number of keys moved.
+    """Finish the slot migrations that were interrupted. Return their slots and the number of keys moved.
 
-    Also clears the MIGRATING state that a source keeps if it missed the end of a migration: it would block backups.
+    A source master that missed the end of a migration stays in the MIGRATING state, which would block backups. That
+    state is cleared too.
     """
     open_moves = unfinished_migrations(url, topology)
     count = move_slots(url, open_moves)
@@ -234,7 +235,10 @@ class _KeyMigrator:
         self._words = ("MIGRATE", target.host, target.port, "", 0, MIGRATE_MS, "REPLACE", *login, "KEYS")
 
     def move(self, slots: Sequence[int]) -> int:
-        """Migrate all keys of slots that are in the MIGRATING state. New keys are created on the target."""
+        """Migrate all keys of slots that are in the MIGRATING state, and return their number.
+
+        Redis creates any new keys of such slots on the target.
+        """
         count = 0
         while keys_left := _nonempty_slot_counts(self._from_node, slots):
             while keys_left:

@@ -39,7 +39,10 @@ _PROVIDER_HINT = "Use the provider's snapshots, and remove `redis` from the poli
 
 @dataclass
 class RdbSnapshot:
-    """A snapshot's replication offset, key count and count of keys with a TTL. Complete once the stream has ended."""
+    """A Redis snapshot's replication offset, number of keys, and number of keys with a TTL.
+
+    The two counts are only filled in once the snapshot has been read to its end.
+    """
 
     offset: int
     keys: int = 0
@@ -123,7 +126,10 @@ def count_field_expiry(keyspace: Mapping[str, Any]) -> int:
 
 
 def _reject_field_expiry(url: SecretStr, subject: str) -> None:
-    """Raise Unsupported if Valkey disconnected because of per-field expiry, which needs its own RDB format."""
+    """Raise Unsupported if the server has hashes with per-field expiry, which explains why it broke off a snapshot.
+
+    Valkey can only send such hashes in its own RDB format.
+    """
     with map_redis_errors("inspect", subject), closing(connect_node(url)) as client:
         count = count_field_expiry(client.info("keyspace"))
     if count:

@@ -28,7 +28,10 @@ class SlotMigration(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClusterNode:
-    """One line of `CLUSTER NODES`. A master's `master_id` is `-`; only the queried node lists its `migrations`."""
+    """One node of a Redis cluster, as described by a line of `CLUSTER NODES`.
+
+    For a master, `master_id` is `-`. `migrations` is only filled in for the node that was queried.
+    """
 
     node_id: str
     host: str
@@ -48,7 +51,10 @@ class ClusterNode:
 
 @dataclass(frozen=True, slots=True)
 class ClusterMaster:
-    """A cluster master, or a standalone server, whose `node_id` is its run ID and whose `slots` are empty."""
+    """A master of a Redis cluster, or a standalone server.
+
+    For a standalone server, `node_id` is its run ID and `slots` is empty.
+    """
 
     node_id: str
     host: str
@@ -58,18 +64,21 @@ class ClusterMaster:
 
     @property
     def address(self) -> str:
-        """`host:port`."""
+        """The server's address as `host:port`."""
         return f"{self.host}:{self.port}"
 
     @property
     def slot_count(self) -> int:
-        """The number of slots it serves."""
+        """The number of hash slots that this master serves."""
         return sum(end - begin + 1 for begin, end in self.slots)
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterTopology:
-    """A cluster's masters, ordered by first slot. `moving` lists open slot migrations in `CLUSTER NODES` notation."""
+    """The masters of a Redis cluster, ordered by their first slot, or a single standalone server.
+
+    `moving` lists the unfinished slot migrations, in the notation of `CLUSTER NODES`.
+    """
 
     is_cluster: bool
     epoch: int
@@ -114,7 +123,10 @@ def parse_nodes(reply: str, url: SecretStr | None = None) -> list[ClusterNode]:
 
 
 def cluster_nodes(client: Any, url: SecretStr | None = None) -> list[ClusterNode]:
-    """List the nodes that one node knows. `client` must decode responses; `url` is as in `parse_nodes`."""
+    """Ask one node for all the nodes of its cluster.
+
+    `client` must decode responses. `url` is the queried node's URL, which is passed to `parse_nodes`.
+    """
     # Two arguments bypass redis-py's parser, which keeps only one node per address.
     return parse_nodes(client.execute_command("CLUSTER", "NODES"), url)
 

@@ -1,4 +1,4 @@
-"""The syntax of a Redis URL: that of redis-py, with a list of seed nodes and without a default host."""
+"""Parse Redis URLs. The syntax is redis-py's, except that several nodes may be listed and the host is required."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _HOST = re.compile(r"(?:\[(?P<ipv6>[\w:.%]+)\]|(?P<name>[\w.-]+))(?::(?P<port>[0
 
 @dataclass(frozen=True, slots=True)
 class RedisUrl:
-    """A parsed URL.
+    """The parts of a Redis URL.
 
     Attributes:
         seeds: the host and port of each listed node. A Unix socket has its path as the host, and port 0.
@@ -40,7 +40,7 @@ class RedisUrl:
 
 
 def parse_redis_url(url: SecretStr) -> RedisUrl:
-    """Parse a URL. Raises SettingsError, which quotes no part of it, if it is malformed."""
+    """Parse a Redis URL. If it is malformed, raise a SettingsError that does not quote any part of the URL."""
     parts = _split(url)
     options = dict(reversed(parse_qsl(parts["query"] or "", keep_blank_values=True)))  # the first one counts
     if not all(name.isidentifier() for name in options):

@@ -1,1 +1,3 @@
-"""Adapters that backups, drills and regions share: heartbeat ledgers, schema shapes and scratch servers."""
+"""Code shared by backups, disaster recovery tests and regions: heartbeats, schema descriptions and temporary
+servers.
+"""

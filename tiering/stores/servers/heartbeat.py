@@ -37,7 +37,10 @@ PREFIX = "heartbeat/"
 _BYTES_MAX = 1 << 20
 KEY = "tiering:heartbeat:{%s}"
 TAGS = ("03", "0b", "02", "0c", "01", "0d", "00", "0a")
-"""Hash tags that map to one slot in every eighth of the slots, so a heartbeat reaches each of up to eight masters."""
+"""The hash tags of the heartbeat streams, one in each eighth of Redis Cluster's slot range.
+
+A heartbeat written to all of them reaches every master of a cluster with up to eight masters.
+"""
 
 STREAM_LENGTH = 900
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -56,15 +59,19 @@ CREATE INDEX IF NOT EXISTS heartbeat_at ON tiering.heartbeat (at);
 
 
 class BeatLedger(Protocol):
-    """The heartbeats of one store. Methods raise StoreUnavailable while it is unreachable, and can be retried."""
+    """The interface for writing and reading the heartbeats in one database or bucket.
+
+    A heartbeat is a small record written at regular intervals, which shows how much data a restore or a replica is
+    missing. The methods raise StoreUnavailable while the server is unreachable, and can be retried.
+    """
 
     @property
     def name(self) -> str:
-        """`<store>/<source>`, as the catalogue names it."""
+        """The name of the database or bucket in the backup catalogue, in the form `<store>/<source>`."""
 
     @property
     def every(self) -> timedelta:
-        """The interval between its heartbeats."""
+        """The interval between two heartbeats."""
 
     def append(self, beats: Sequence[Beat]) -> None:
         """Store heartbeats durably and in order. Duplicates are ignored."""
@@ -73,7 +80,7 @@ class BeatLedger(Protocol):
         """Return the newest heartbeats, oldest first."""
 
     def delete_before(self, before: datetime) -> None:
-        """Delete the heartbeats older than a time; only restores to their time needed them."""
+        """Delete the heartbeats older than `before`. They are only needed to check a restore to such an early time."""
 
 
 @dataclass(frozen=True)
@@ -168,7 +175,10 @@ class RedisBeats:
         self._lock = threading.Lock()
 
     def append(self, beats: Sequence[Beat]) -> None:
-        """Append to every stream. Durability depends on the server's `appendfsync`: usually one second."""
+        """Append heartbeats to each of the eight streams.
+
+        They become durable as the server's `appendfsync` setting determines, usually within one second.
+        """
         with self._map_errors("append heartbeat"):
             for tag in TAGS:
                 tail = self._get_client().xrevrange(KEY % tag, count=1)
@@ -190,7 +200,7 @@ class RedisBeats:
         return [beat for beat in by_stream[0] if beat in common_beats]
 
     def delete_before(self, before: datetime) -> None:
-        """Do nothing: XADD trims the streams."""
+        """Do nothing, because `append` already limits the length of the Redis streams."""
 
     def close(self) -> None:
         """Close the connections; the object stays usable."""
@@ -231,7 +241,7 @@ class ObjectBeats:
             self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
 
     def read(self, limit: int) -> list[Beat]:
-        """Return the newest heartbeats. They are a minute apart, so the chain has gaps."""
+        """Return the newest heartbeats. Only one per minute is stored, so their sequence numbers have gaps."""
         keys = [stat.key for stat in self.objects.list(PREFIX)][-limit:]
         return [_parse_beat(parse_json(fetch_bytes(self.objects, key, _BYTES_MAX), "read", key), key) for key in keys]
 

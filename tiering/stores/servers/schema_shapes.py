@@ -1,7 +1,7 @@
 """Describe a server's schema (its "shape"): extensions, roles, grants, tables, collections and indexes.
 
-A drill compares the shape of a restored server with the primary's. Partitions are omitted, because they change daily.
-A shape contains no passwords or rows.
+A disaster recovery test compares the description of a restored server with that of the primary. Partitions are omitted,
+because they change daily. A description contains no passwords or rows.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ _QUERIES = (
 
 
 def postgres_shape(database: Postgres) -> dict[str, str]:
-    """Describe one database and its server's roles. Long descriptions are shortened and hashed.
+    """Return object name → description, for the schema of one PostgreSQL database and the roles of its server.
+
+    Long descriptions are shortened, and end with a hash of the full text.
 
     Raises:
         TieringError: the server is unreachable.

@@ -1,7 +1,8 @@
-"""The interface of scratch servers: temporary servers for test restores and drills, isolated from everything live.
+"""The interface for starting scratch servers: temporary database servers on which restores are tested.
 
-They listen on a free port of 127.0.0.1, use a private directory, have no archiving or replication slots, and are always
-stopped by their PID on exit. `tiering/embedded/scratch/` implements them.
+They are isolated from production: they listen on a free port of 127.0.0.1, use a private directory, and have no
+archiving or replication slots. They are always stopped by their PID on exit. `tiering/embedded/scratch/` implements the
+interface.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ SESSION_OPTIONS = (
     "-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c default_transaction_read_only=off"
     " -c role=none -c search_path=pg_catalog -c session_preload_libraries= -c local_preload_libraries= -c TimeZone=UTC"
 )
-"""Overrides the settings of the restored databases and roles that would get in the way of a check."""
+"""Connection options that override the settings of restored databases and roles that could make a check fail."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScratchServer:
-    """A PostgreSQL server on a restored directory: recovered, promoted, and open only to its owner.
+    """A temporary PostgreSQL server that runs on a restored data directory.
+
+    It has finished recovery and been promoted, and only the code that started it can log in.
 
     Attributes:
-        user: a superuser.
-        database: one that accepts connections.
+        user: The name of a superuser.
+        database: The name of a database that accepts connections.
     """
 
     directory: Path
@@ -38,7 +41,9 @@ class ScratchServer:
     database: str = "postgres"
 
     def url(self, database: str | None = None) -> SecretStr:
-        """Return the URL of a database; an empty name is omitted."""
+        """Return the URL of a database on this server, by default `self.database`. With an empty name, the URL has
+        none.
+        """
         database = self.database if database is None else database
         user = quote(self.user, safe="")
         password = quote(self.password.get_secret_value(), safe="")
@@ -46,7 +51,7 @@ class ScratchServer:
 
 
 class ScratchPostgres(Protocol):
-    """Starts PostgreSQL on restored directories."""
+    """The interface for starting temporary PostgreSQL servers on restored data directories."""
 
     def directory(self) -> AbstractContextManager[Path]:
         """Create an empty private directory that the server can read, and delete it on exit."""

@@ -1,1 +1,1 @@
-"""The warm tier on native partitions or TimescaleDB. Start with `native.py`."""
+"""Store the warm tier in PostgreSQL, as native partitions or TimescaleDB chunks. Start reading with `native.py`."""

@@ -1,9 +1,10 @@
-"""The warm tier on plain PostgreSQL: native range partitions and compressed units, behind one view.
+"""Store the warm tier in plain PostgreSQL, with one range partition per unit (time range).
 
-A compressed unit is a table of segments (`segments.py`). Warm partitions reject writes from the start, and every change
-swaps in a whole new copy.
+A compressed unit is a partition whose rows each hold many original rows as arrays (`segments.py`). One view shows
+compressed and uncompressed units together. Warm partitions reject writes from the start, so every change swaps in a
+whole new table.
 
-Functions join the caller's transaction. `timescale.py` implements the same interface on hypertables.
+The functions run in the caller's transaction. `timescale.py` implements the same interface on hypertables.
 """
 
 from __future__ import annotations
@@ -33,55 +34,70 @@ class WarmTables(Protocol):
         """Create the dataset's warm tables if they do not exist. `ledger/columns.py` applies later column changes."""
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Return the column types of the table of compressed units; empty if the backend has no such table."""
+        """Return column name → SQL type for the table of compressed data; empty if the backend has no such table."""
 
     def relation(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return a relation with exactly the unit's rows, whether or not it is compressed."""
+        """Return SQL for a FROM clause that yields exactly the rows of one time range, compressed or not."""
 
     def all_rows_selects(
         self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False
     ) -> list[sql.Composable]:
-        """Return the SELECTs whose UNION ALL is the dataset's whole warm tier, for views.
+        """Return the SELECTs whose UNION ALL is all of the dataset's rows in the warm tier, for use in views.
 
-        `within` is for a SQL function of two instants. Compressed units that do not start in [$1, $2) may then be
-        skipped, whereas a filter on the rows' time would decompress them first.
+        Set `within` to use them in an SQL function whose two arguments are times. Compressed time ranges that do not
+        start in [$1, $2) may then be skipped, whereas a filter on the rows' time would decompress them first.
         """
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
-        """Make a standalone table the unit's warm copy and return its location. The unit must not have one yet."""
+        """Attach a standalone table to the warm tier as the data of one time range, and return the table's new name.
+
+        The time range must not be in the warm tier yet.
+        """
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
-        """Detach the unit's copy, hiding it from readers; return its location in the trash."""
+        """Detach a time range's table from the warm tier, which hides it from readers.
+
+        The rows are kept for undo in the table named `trash`, whose name is returned.
+        """
 
     def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
     ) -> str:
-        """Write a compressed copy of a unit, invisible to readers, and return its location. Can be repeated.
+        """Write a compressed copy of a time range that readers do not see yet, and return its table name.
 
-        A backend that compresses in place returns the unit's own location: verify the rows before committing.
+        It is safe to call this again. A backend that compresses in place returns the name of the original table, so
+        verify the rows before committing.
         """
 
     def swap_compressed(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, compressed: str, trash: str
     ) -> tuple[str, str | None]:
-        """Replace the uncompressed copy with the compressed one; return its location and the old one's in the trash."""
+        """Replace a time range's uncompressed table with its compressed copy.
+
+        Returns the new name of the compressed table, and the name under which the old table is kept for undo. The
+        second is None if the backend compresses in place.
+        """
 
     def compressed_relation(
         self, connection: Connection, dataset: Dataset, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return a relation with the rows of a compressed copy that is not yet swapped in."""
+        """Return SQL for a FROM clause that yields the rows of a compressed copy, even before it is swapped in."""
 
     def size_bytes(self, connection: Connection, dataset: Dataset, location: str) -> int:
-        """Return the total size of a copy at a location that `put` or `compress` returned; 0 if it does not exist."""
+        """Return the total size of a table whose name `put` or `compress` returned, or 0 if it does not exist."""
 
 
 class NativeWarm:
-    """Warm units as native range partitions of `warm.<dataset>` and `warm.<dataset>_packed`."""
+    """Stores each warm time range as a partition of `warm.<dataset>`, or of `warm.<dataset>_packed` if compressed."""
 
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
-        """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays for the non-group columns."""
+        """Create the dataset's two partitioned warm tables if they do not exist.
+
+        `warm.<dataset>` has the hot table's columns. `warm.<dataset>_packed` is for compressed data, and has an array
+        in place of each column that does not identify a time series.
+        """
         create = "CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})"
         heap_table = partitions.warm_parent(dataset.name)
         compressed = partitions.compressed_parent(dataset.name)
@@ -91,7 +107,9 @@ class NativeWarm:
         execute_format(connection, create, compressed, _compressed_definition(dataset, columns), sql.SQL("unit_begin"))
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Return an array type for every column except the grouping columns."""
+        """Return the column types of the compressed table: arrays, except for the columns that identify a time
+        series.
+        """
         return segments.column_types(dataset, columns)
 
     def relation(
@@ -105,7 +123,7 @@ class NativeWarm:
     def all_rows_selects(
         self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False
     ) -> list[sql.Composable]:
-        """Return one SELECT over the heap partitions and one over the compressed ones."""
+        """Return one SELECT over the uncompressed partitions and one over the compressed ones."""
         compressed = segments.decompress_query(partitions.compressed_parent(dataset.name), dataset, columns)
         if within:
             compressed += sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2")
@@ -120,7 +138,7 @@ class NativeWarm:
         return location
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
-        """Detach the unit's partition and rename it into the trash schema."""
+        """Detach a time range's partition, and rename it to `trash`, where it is kept for undo."""
         if record.is_compressed:
             parent = partitions.compressed_parent(dataset.name)
         else:
@@ -132,7 +150,7 @@ class NativeWarm:
     def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
     ) -> str:
-        """Write the unit's segments to a table in the staging schema."""
+        """Write a time range's rows in compressed form to a new table in the staging schema, and return its name."""
         stage = partitions.stage_table(unit, "packed")
         # An interrupted attempt may have left its table behind.
         partitions.drop(connection, stage)
@@ -146,7 +164,7 @@ class NativeWarm:
     def swap_compressed(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, compressed: str, trash: str
     ) -> tuple[str, str | None]:
-        """Detach the heap partition into the trash schema and attach the compressed one."""
+        """Detach the uncompressed partition, keep it as `trash` for undo, and attach the compressed one."""
         location = f"{partitions.warm_partition(record.unit)}_packed"
         partitions.detach(connection, partitions.warm_parent(dataset.name), record.location)
         partitions.rename_table(connection, record.location, trash)
@@ -167,7 +185,10 @@ class NativeWarm:
 
 
 def table_definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
-    """Return the column and key definitions of the hot table, which may be in another database."""
+    """Return the column and primary key definitions for creating a table with the same columns as the hot table.
+
+    `LIKE` cannot be used, because the hot table may be in another database.
+    """
     parts = [_column_definition(c.name, c.pg_type if c.nullable else f"{c.pg_type} NOT NULL") for c in columns]
     if not dataset.append_only and not any(c.nullable for c in columns if c.name in dataset.key):
         parts.append(sql.SQL("PRIMARY KEY ({})").format(column_list(dataset.key)))

@@ -1,4 +1,4 @@
-"""Drop the read copy of a cold unit, which is a partition of the warm table."""
+"""Drop a read copy: a temporary copy of cold data that was loaded into the warm table as a partition."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from tiering.stores.warm.native import WarmTables
 
 
 def drop_read_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> None:
-    """Drop a unit's read copy of any generation, and its record, under the copy's lock.
+    """Drop the temporary warm copy of the cold time range that starts at `begin`, and delete the record of that copy.
 
-    Every merge, expiry and erasure of a cold unit calls this before it updates the ledger.
+    This takes the copy's lock, and drops the copy whichever version of the data it holds. Every merge, expiry and
+    erasure of cold data calls this before it updates Tiering's metadata tables.
     """
     lock_copy(connection, dataset.name, begin)
     for copy in pop_copy_record(connection, dataset.name, begin):

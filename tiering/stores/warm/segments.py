@@ -1,19 +1,18 @@
-"""Write and read the segments of a compressed unit.
+"""Compress warm data in plain PostgreSQL by packing many rows into one row of arrays, which is called a segment.
 
-A segment is one row: the key's columns other than the time, and for each remaining column an array of up to
-`SEGMENT_ROWS` values, which TOAST compresses. Functions join the caller's transaction.
+A segment has the key columns other than the time, and for each remaining column an array of up to `SEGMENT_ROWS` values
+in time order, which TOAST compresses. This design needs no extension. A segment holds at most about 4 MiB, and the
+dataset's live view unnests it. lz4 is used where available, which takes 40% less CPU time and a quarter more space.
 
-Compression must work without an extension. A segment has at most about 4 MiB, in time order, and the live view unnests
-it. lz4 is used where available, for 40% less CPU time and a quarter more space.
-
-Array columns are stored as text, because nested arrays need equal dimensions. Exports read the arrays directly, except
-text and bytes, which could exceed the 1 GB of a row.
+Columns that are arrays themselves are stored as text, because nested arrays need equal dimensions. Exports read the
+arrays without unnesting them, unless there are text or bytes columns, which could exceed the limit of 1 GB per row. The
+functions run in the caller's transaction.
 
 Rejected alternatives:
 
 - A compressed tablespace: it needs access to the host.
 - `pg_dump` into a large object: it cannot be queried.
-- Exporting to the lake earlier: the warm tier responds within a second, and the cold tier does not guarantee that.
+- Exporting to Parquet earlier: the warm tier responds within a second, and the cold tier does not guarantee that.
 - Columnar extensions: most users' servers do not have them.
 """
 
@@ -40,17 +39,26 @@ from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.value_sizes import VARIABLE_KINDS, measure_largest_row, row_size
 
 SEGMENT_ROWS = 1000
-"""Maximum rows per segment: enough to compress well, few enough that reading one symbol's day is cheap."""
+"""The maximum number of rows that are packed into one row of a compressed table.
+
+It is large enough to compress well, and small enough that reading one day of one symbol is cheap.
+"""
 
 SLICED_ROWS_MAX = 32 * SEGMENT_ROWS
-"""A series of fixed-size values up to this length is aggregated whole and then sliced, which saves a sort."""
+"""The most rows for which a time series is aggregated into whole arrays that are then sliced, which saves a sort.
+
+This only applies if all array columns have fixed-size values.
+"""
 
 SEGMENT_BYTES = 4 << 20
-"""The most that a segment holds besides its first row. The server builds and reads an array whole, in memory."""
+"""The maximum bytes packed into one row of a compressed table, not counting the first original row.
+
+The limit is needed because the server builds and reads each array whole, in memory.
+"""
 
 
 class Segments(sql.Composable):
-    """The rows of a table of segments, as a subquery that unnests them."""
+    """An SQL subquery that unnests the arrays of a compressed table back into the original rows."""
 
     def __init__(self, table: str, dataset: Dataset, columns: Sequence[Column]) -> None:
         super().__init__(table)
@@ -59,16 +67,22 @@ class Segments(sql.Composable):
         self._columns = columns
 
     def as_string(self, context: Any) -> str:
-        """Build the subquery. Most readers use `stored_relation` instead, some for thousands of units."""
+        """Return the subquery's SQL text.
+
+        It is built on demand, because most callers use `stored_relation` instead, some of them for thousands of tables.
+        """
         return f"({decompress_query(self.table, self._dataset, self._columns).as_string(context)}) AS unpacked"
 
     def restrict(self, condition: sql.Composable) -> sql.Composable:
-        """Return the subquery for the segments whose `ctid` meets a condition."""
+        """Return a subquery that decompresses only the stored rows whose `ctid` meets a condition."""
         segments = sql.SQL("(SELECT * FROM {} WHERE {})").format(identifier(self.table), condition)
         return sql.SQL("({}) AS unpacked").format(_unnest_query(segments, self._dataset, self._columns))
 
     def stored_relation(self, columns: Sequence[Column]) -> sql.Composable:
-        """Return a relation with `row_count` and these arrays, which `copy.read_batches` decodes without unnesting."""
+        """Return a subquery with the compressed rows as stored: `row_count` and the arrays of the given columns.
+
+        `copy.read_batches` decodes these arrays, so the server does not have to unnest them.
+        """
         series = series_columns(self._dataset)
         wanted_names = {column.name for column in columns}
         # A segment that was written before a column was added has no array for it.
@@ -82,9 +96,10 @@ class Segments(sql.Composable):
         return sql.SQL("(SELECT {} FROM {}) AS packed").format(select_list, identifier(self.table))
 
     def change_stamp(self, connection: Connection) -> str:
-        """Return a text that changes whenever a segment is written or deleted, or the table is rewritten or restored.
+        """Return a text that changes whenever the compressed table is written to, rewritten or restored.
 
-        It reads no array: every write gives a row a new position and transaction id, and a rewrite a new file.
+        It does not need to read the arrays: every write gives a row a new position and transaction ID, and a rewrite
+        gives the table a new file.
         """
         statement = sql.SQL(
             """SELECT concat_ws('-', pg_relation_filenode(%s::regclass), count(*),
@@ -102,7 +117,11 @@ def series_columns(dataset: Dataset) -> list[str]:
 
 
 def array_columns(dataset: Dataset, columns: Sequence[Column]) -> frozenset[str] | None:
-    """Return the columns that are stored as arrays; None if a segment of them could be too large to send whole."""
+    """Return the names of the columns that a compressed table stores as arrays.
+
+    Returns None if any of them has variable-length values, because a row of such arrays could be too large to send
+    whole.
+    """
     arrays = [column for column in columns if column.name not in series_columns(dataset)]
     return None if any(c.kind in VARIABLE_KINDS for c in arrays) else frozenset(c.name for c in arrays)
 
@@ -112,7 +131,7 @@ def _array_type(column: Column) -> str:
 
 
 def column_types(dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-    """Return the type of each column in a table of segments."""
+    """Return column name → SQL type in a compressed table, where most columns are arrays."""
     series = series_columns(dataset)
     return {c.name: c.pg_type if c.name in series else _array_type(c) for c in columns}
 
@@ -123,7 +142,7 @@ def _is_array(column: Column) -> bool:
 
 
 def decompress_query(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
-    """Build the SELECT that expands segments into the dataset's rows, with the columns in their original order."""
+    """Build the SELECT that expands a compressed table into the original rows, with the columns in their order."""
     return _unnest_query(identifier(table), dataset, columns)
 
 
@@ -141,7 +160,10 @@ def _unnest_query(segments: sql.Composable, dataset: Dataset, columns: Sequence[
 
 
 def _element_expression(column: Column) -> sql.Composable:
-    """Return a column's value in `decompress_query`. A segment that is older than the column has no array for it."""
+    """Return the SQL for one column's value in a decompressed row.
+
+    Rows that were compressed before the column was added have no array for it, and get the column's initial default.
+    """
     value: sql.Composable = sql.Identifier("u", column.name)
     if _is_array(column):
         value = sql.SQL("{}::{}").format(value, sql.SQL(column.pg_type))
@@ -155,7 +177,7 @@ def _element_expression(column: Column) -> sql.Composable:
 def write_segments(
     connection: Connection, dataset: Dataset, unit: Unit, source: str, stage: str, columns: Sequence[Column]
 ) -> None:
-    """Fill an empty table of segments with the rows of a unit's table."""
+    """Compress all rows of the table `source` into the empty table `stage`, and analyze it."""
     append_segments(connection, dataset, unit, identifier(source), stage, columns, 0)
     analyze_segments(connection, dataset, stage, columns)
 
@@ -169,7 +191,11 @@ def append_segments(
     columns: Sequence[Column],
     first_number: int,
 ) -> tuple[int, int]:
-    """Write a table or a piece of it as segments. Return the row count, and the next piece's first segment number."""
+    """Compress the rows of a table, or of a part of one, and append them to the table `stage`.
+
+    The segments (compressed rows) are numbered from `first_number`. Returns the number of original rows, and the
+    `first_number` for the next call.
+    """
     series = series_columns(dataset)
     if not isinstance(source, sql.Identifier):  # to save a sort, the planner might read the whole index for each piece
         execute(connection, "SET LOCAL enable_indexscan = off")
@@ -198,7 +224,7 @@ def append_segments(
 
 
 def analyze_segments(connection: Connection, dataset: Dataset, stage: str, columns: Sequence[Column]) -> None:
-    """Analyze a table of segments, and permanently disable statistics for its arrays."""
+    """Run ANALYZE on a compressed table, after permanently disabling statistics for its array columns."""
     arrays = [column for column in columns if column.name not in series_columns(dataset)]
     # Statistics of the arrays would take as long as building them, and no query filters on an array.
     alterations = sql.SQL(", ").join(
@@ -220,10 +246,11 @@ def _prefer_index(connection: Connection, source: sql.Identifier) -> None:
 def _select_segments(
     connection: Connection, dataset: Dataset, source: sql.Composable, columns: Sequence[Column]
 ) -> sql.Composed:
-    """Build the cheapest SELECT of each segment's number, row count, series and arrays, for the rows that a table has.
+    """Build the cheapest SELECT that packs the rows of `source` into segments (rows of arrays).
 
-    All arrays of a segment are built from the same input order, so index i is the same row in each. The ORDER BY only
-    puts similar values together, for compression.
+    It returns each segment's number, row count, series columns and arrays. All arrays of a segment are built from the
+    same input order, so index i is the same row in each. The ORDER BY only puts similar values together, for
+    compression.
     """
     series = series_columns(dataset)
     arrays = [c for c in columns if c.name not in series]
@@ -273,7 +300,7 @@ def _select_list(forms: Mapping[str, str]) -> sql.Composed:
 def _survey_series(
     connection: Connection, dataset: Dataset, source: sql.Composable, columns: Sequence[Column], limit: int
 ) -> tuple[list[str], int]:
-    """Return the columns that distinguish a table's series, and an upper bound of the rows in one series.
+    """Return the columns that tell a table's time series apart, and an upper bound on the rows in one series.
 
     Key columns after the time, such as `source`, are left out if the first column determines them. The primary key
     then yields the rows in order, without a sort.

@@ -1,10 +1,11 @@
-"""The warm tier on TimescaleDB: `warm.<dataset>` is a hypertable, and each unit is exactly one chunk.
+"""Store the warm tier in TimescaleDB: `warm.<dataset>` is a hypertable with exactly one chunk per unit (time range).
 
-Chunks are attached with the unit's own bounds, so months and years are single chunks too. Compression uses the
-columnstore in place, so a chunk keeps its name. Triggers block writes to the hypertable and to each chunk. A chunk is
-also frozen until it is compressed: TimescaleDB refuses pg_dump's COPY from one that is both.
+Chunks are attached with the unit's own bounds, so months and years are single chunks too. Compression converts a chunk
+to the columnstore in place, so the chunk keeps its name. Triggers block writes to the hypertable and to each chunk. A
+chunk is also frozen, but only until it is compressed, because TimescaleDB refuses pg_dump's COPY from a chunk that is
+both frozen and compressed.
 
-Functions join the caller's transaction. Requires TimescaleDB 2.23 or later under the Timescale licence.
+The functions run in the caller's transaction. Requires TimescaleDB 2.23 or later under the Timescale licence.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _COLUMNSTORE_CHUNKS = """SELECT chunk_schema || '.' || chunk_name FROM timescale
 
 
 class TimescaleWarm:
-    """Warm units as chunks of the hypertable `warm.<dataset>`."""
+    """Stores each warm time range as one chunk of the TimescaleDB hypertable `warm.<dataset>`."""
 
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create the hypertable with the hot table's columns and key, and configure its columnstore."""
@@ -58,13 +59,13 @@ class TimescaleWarm:
             _protect_columnstore(connection, location)  # releases up to 0.4.0 froze them
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Return nothing: units are compressed in place."""
+        """Return an empty dict, because TimescaleDB compresses chunks in place and needs no separate table."""
         return {}
 
     def relation(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return the chunk. Reading it by name includes both heap and columnstore rows."""
+        """Return SQL for a FROM clause that reads a time range's chunk, including both heap and columnstore rows."""
         if _is_columnstore(connection, record.location):
             return self.compressed_relation(connection, dataset, record.location, columns)
         return identifier(record.location)
@@ -94,9 +95,9 @@ class TimescaleWarm:
         return location
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
-        """Detach the chunk and rename it into the trash schema.
+        """Detach a time range's chunk, and rename it to `trash`, where it is kept for undo.
 
-        A columnstore chunk cannot be detached, so its rows are copied to the trash and the chunk is dropped in the same
+        A columnstore chunk cannot be detached, so its rows are copied to `trash` and the chunk is dropped in the same
         transaction. That copy is only read for an undo, so it has no index.
         """
         location = record.location
@@ -114,9 +115,10 @@ class TimescaleWarm:
     def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
     ) -> str:
-        """Convert the chunk to columnstore in place and return the same location. Can be repeated.
+        """Convert the chunk to the columnstore in place, and return its unchanged name. It is safe to call this again.
 
-        The heap rows are gone after the commit, so the caller compares before and after inside the transaction.
+        The uncompressed rows are gone after the commit, so the caller must compare the rows before and after the
+        conversion within the same transaction.
         """
         _unfreeze_chunk(connection, record.location)
         _limit_batch_rows(connection, record.location, columns)
@@ -164,13 +166,13 @@ class ChosenWarm(WarmTables):
         self._chosen: dict[str, WarmTables] = {}
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Delegate to the backend that `install` chose."""
+        """Return the column types of the table of compressed data, from the backend that `install` chose."""
         return self._chosen[dataset.name].compressed_types(dataset, columns)
 
     def all_rows_selects(
         self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False
     ) -> list[sql.Composable]:
-        """Delegate to the dataset's backend, opening a connection only if it has not been chosen yet."""
+        """Return the SELECTs for all of a dataset's warm rows. Connects only if its backend has not been chosen yet."""
         if dataset.name not in self._chosen:
             with self._database.transaction("inspect", dataset.name) as connection:
                 self._backend_for(connection, dataset)
@@ -277,7 +279,7 @@ def _refuse_statements(connection: Connection, table: str) -> None:
 
 
 def _attach_chunk(connection: Connection, dataset: Dataset, unit: Unit, location: str) -> None:
-    """Attach a table as a chunk with exactly the unit's bounds."""
+    """Attach a table to the warm hypertable as a chunk that covers exactly the given time range."""
     bounds = [(instant - EPOCH) // timedelta(microseconds=1) for instant in (unit.begin, unit.end)]
     execute(
         connection,
@@ -287,7 +289,10 @@ def _attach_chunk(connection: Connection, dataset: Dataset, unit: Unit, location
 
 
 def _limit_batch_rows(connection: Connection, location: str, columns: Sequence[Column]) -> None:
-    """Make compressed batches short enough for the chunk's largest row, until the transaction ends."""
+    """Limit the rows per compressed batch, so that batches of the chunk's largest rows stay within `_BATCH_BYTES`.
+
+    The setting lasts until the transaction ends.
+    """
     row_bytes = measure_largest_row(connection, location, columns) if has_toast_data(connection, location) else 0
     if row_bytes * SEGMENT_ROWS > _BATCH_BYTES:
         statement = """SELECT set_config(name, %s, true) FROM pg_settings
@@ -319,7 +324,8 @@ def _unfreeze_chunk(connection: Connection, location: str) -> None:
 def _is_columnstore(connection: Connection, location: str) -> bool:
     """Return whether TimescaleDB reports a chunk as compressed.
 
-    The ledger cannot answer this: a move may have compressed the chunk and then stopped before its commit.
+    Tiering's own metadata may be out of date, because a move may have compressed the chunk and then stopped before
+    recording that.
     """
     statement = "SELECT is_compressed FROM timescaledb_information.chunks WHERE chunk_schema = %s AND chunk_name = %s"
     return bool(fetch_value(connection, statement, tuple(location.split(".", 1))))
