@@ -1,9 +1,13 @@
-"""Query the hot, warm and cold tiers with one SQL statement: `tiering query`.
+"""Query the hot, warm and cold tiers with one SQL statement. This package implements `tiering query`.
 
-Start with api.py. sources.py resolves the table names, plan/syntax.py finds the filters to push down, and
-plan/dialect.py what to warn of. fetching.py has tables.py and documents.py fetch the rows, and
-engine.py combines them in DuckDB. statement.py runs the SELECT with PostgreSQL's meaning of the types, and export/
-writes the result to a file. kinds.py has what differs between tables and documents.
+Start with api.py, which runs these steps:
+
+1. sources.py finds the dataset that each table name refers to.
+2. plan/syntax.py finds the filters that the databases can apply. plan/dialect.py finds SQL that DuckDB evaluates
+   differently from PostgreSQL.
+3. fetching.py fetches the rows from PostgreSQL (tables.py) and MongoDB (documents.py).
+4. engine.py combines these rows with the Parquet files on S3 in a DuckDB view.
+5. statement.py runs the SELECT in DuckDB, and export/ writes the result to a file.
 """
 
 from lazy_loader import attach_stub

@@ -1,16 +1,18 @@
-"""Run one SELECT across the hot, warm and cold tiers. Each dataset is one table that contains each row exactly once.
+"""Run one SELECT across the hot, warm and cold tiers. Each dataset appears as one table without duplicates.
 
-All tables are read in one snapshot. If the ledger and the warm rows are in another database, its snapshot is the later
-one. A unit that moves in between is therefore seen once or twice but never missed, and duplicates are removed by key
-from the older location. DuckDB reads the lake files that the ledger lists in that snapshot. Hot and warm rows go
-through our own COPY decoder, because DuckDB's PostgreSQL scanner turns NaN into 0 and unbounded numerics into floats.
+All PostgreSQL tables are read in one snapshot. If the warm tier and Tiering's metadata are in a second database, the
+snapshot of that database is taken later. Rows that move between the two snapshots may therefore be read twice, but are
+never missed. The duplicates are removed by key.
 
-A value that its typed column cannot hold (numeric NaN, ±infinity, year 294276) is NULL there and appears in `_exact`,
-a JSON object that maps columns to PostgreSQL's text. That column is present only if the query names it; otherwise such
-values cause a warning. Types that Parquet lacks, such as jsonb, enums and arrays, are returned as PostgreSQL's text,
-and compared as PostgreSQL compares them (statement.py).
+DuckDB runs the statement, and reads the Parquet files that the metadata lists. Hot and warm rows are decoded by
+Tiering's own COPY decoder, because DuckDB's PostgreSQL scanner turns NaN into 0 and unbounded numerics into floats.
 
-A query can read only the rows that were fetched for it (`duck.lock_down`), and writes nothing but DuckDB's spill files.
+Some PostgreSQL values do not fit a Parquet column, for example a numeric NaN or an infinite date. Such a value is NULL
+in its column, and its text is in the extra JSON column `_exact`. A query that does not select `_exact` gets a warning
+instead. Types that Parquet lacks, such as jsonb, enums and arrays, are returned as text, but are compared by
+PostgreSQL's rules (statement.py).
+
+A query can read only the rows that were fetched for it, and writes nothing but DuckDB's temporary files.
 """
 
 from __future__ import annotations
@@ -72,30 +74,40 @@ def query(
     settings: SqlSettings | None = None,
     needs_exact_times: bool = False,
 ) -> pa.Table:
-    """Run or EXPLAIN one SELECT in which each dataset is a table.
+    """Run or EXPLAIN one SELECT over all storage tiers, and return the result as an Arrow table.
 
-    Conditions that compare a column with constants are pushed down to the stores, and simple aggregates to PostgreSQL
-    (scans.py). A search for the newest rows stops early (cutoffs.py). Everything else is evaluated after fetching.
+    The statement refers to each dataset as a table. Simple filters and aggregates are pushed down to the databases, and
+    a search for the newest rows stops early. DuckDB evaluates everything else.
 
-    With `now`, the query is recorded in the datasets' access counters at that time. Beyond `memory_limit`, DuckDB
-    spills to the scratch directory. `may_use_replica` allows hot rows from a replica that has caught up; use it for
-    long reads that no write depends on. `warn` is called with each reason why the result may differ from PostgreSQL's.
-    `is_dry` checks the statement by running it on no rows. `is_ad_hoc` says that the holder of the database's
-    login wrote the statement: it may then read untiered tables, and gets warnings about DuckDB's dialect.
-    A user's statement is evaluated in the time zone of its `settings`. Without them, the time zone is UTC.
-    `needs_exact_times` raises InexactTimes where DuckDB cannot apply those settings, instead of warning.
-    With a `spool`, the rows go there instead of into the returned table.
-    `is_piecewise` gives up the one snapshot for many short ones: a row that is updated or moved meanwhile may then be
-    missed, or seen twice. A late row does not hide its older version, which takes memory for each key.
+    Args:
+        stores: The connections to the databases and buckets.
+        statement: The SQL text.
+        now: If given, the query is recorded in the access statistics at this time.
+        progress: Called as rows are fetched.
+        memory_limit: The amount of memory beyond which DuckDB spills to the scratch directory.
+        threads: The number of DuckDB threads.
+        may_use_replica: Whether hot rows may come from an up-to-date replica. Use this for long reads that no write
+            depends on.
+        warn: Called with each reason why the result may differ from PostgreSQL's.
+        timeout: How long the query may run.
+        is_dry: Whether to only validate the statement, by running it on no rows.
+        is_ad_hoc: Whether a user who has the database's credentials wrote the statement. Such a statement may read
+            untiered tables, and gets warnings about DuckDB's SQL dialect.
+        spool: If given, the rows are written to this temporary file instead of the returned table.
+        is_piecewise: Whether to read in many short snapshots instead of one. A row that is updated or moved meanwhile
+            may then be missed or seen twice. Outdated versions of rows are not removed either, which saves memory.
+        settings: The time zone and date style for the statement. The default time zone is UTC.
+        needs_exact_times: Whether to raise InexactTimes, instead of warning, if DuckDB cannot apply `settings`.
 
     Raises:
-        BadQuery: the SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or applies
-            an operation to a column that cannot give PostgreSQL's answer.
-        CorruptCopy: a lake object is damaged.
-        InDeepArchive: some rows must be restored first. The restore was requested, and the error says when to retry.
-        NotReconciled: a store was restored and the answer could be short, or a unit's lake object is missing.
-        StoreUnavailable: a server is down, or units moved during every attempt.
-        TimedOut: the query ran for longer than `timeout`.
+        BadQuery: The SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or uses a
+            column in a way that DuckDB cannot evaluate as PostgreSQL does.
+        CorruptCopy: A Parquet file is damaged.
+        InDeepArchive: Some files must first be restored from S3 deep archive. The restore was requested, and the error
+            says when to retry.
+        NotReconciled: Rows might be missing, because a database or bucket was restored or a Parquet file is missing.
+        StoreUnavailable: A server is down, or rows moved between tiers during every attempt.
+        TimedOut: The query ran for longer than `timeout`.
     """
     explain_mode, statement = split_explain(statement)
     warn = cache(warn)  # an unfinished conversion is noticed in two places
@@ -158,9 +170,10 @@ def open_stored_view(
     threads: int = THREADS,
     may_use_replica: bool = True,
 ) -> Iterator[Any]:
-    """Yield a DuckDB connection with a view of the scan's rows from all tiers, in the lake's column types.
+    """Yield a DuckDB connection that has a view of one dataset's rows from all tiers.
 
-    If `is_fetched` is false, no rows are fetched and the caller must define the view. Raises like `query`.
+    `scan` selects the rows and columns. The columns have the same types as in the Parquet files. If `is_fetched` is
+    false, no rows are fetched and the caller must define the view. Raises the same errors as `query`.
     """
     require_definition(stores, scan.dataset)
     with open_engine(stores, memory_limit, threads) as engine, _diagnose_bad_objects(stores) as scans:
@@ -214,9 +227,9 @@ def _enforce_timeout(timeout: timedelta | None, engine: duck.Connection, progres
 
 @contextmanager
 def _diagnose_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
-    """If the `with` block fails because of a missing or damaged S3 object, raise an error that identifies it.
+    """If the `with` block fails because a Parquet file on S3 is missing or damaged, name that file in the error.
 
-    The caller must add its scans to the yielded list.
+    The caller must append its DatasetScans to the yielded list, so that the files they read can be checked.
     """
     scans: list[DatasetScan] = []
     try:

@@ -1,8 +1,7 @@
-"""Speed up queries for a dataset's newest rows by skipping the rows before a cutoff time (plan/newest.py).
+"""Speed up queries such as `ORDER BY time DESC LIMIT 10` by fetching only the rows after a cutoff time.
 
-A cutoff is a guess, and is made outside the statement's snapshot. The answer relies only on `count_newest_rows`, which
-counts the fetched rows after late ones have replaced their older versions. If they are too few, fetching.py searches
-for an earlier cutoff.
+plan/newest.py recognises these queries. The cutoff is only a guess, made outside the query's snapshot. After the fetch,
+`count_newest_rows` therefore counts the deduplicated rows. If there are too few, fetching.py tries an earlier cutoff.
 """
 
 from __future__ import annotations
@@ -31,16 +30,16 @@ from tiering.stores.postgres.rows.children import hot_relation
 log = logging.getLogger(__name__)
 
 GROWTH = 8
-"""The factor by which the number of included units grows from one candidate cutoff to the next."""
+"""When a search for the newest rows finds too few, each retry covers this many times more time ranges."""
 SEARCHED_SHARE_MAX = 2 / 3
-"""A cutoff that keeps more than this share of the moved rows saves too little to pay for its search."""
+"""The largest share of the moved rows that a search for the newest rows reads before it simply reads all rows."""
 
 
 def list_cutoffs(stores: Stores, scan: DatasetScan, may_use_replica: bool) -> list[datetime]:
-    """List the cutoff times to try for a query for the newest rows, latest first.
+    """List the cutoff times to try, latest first, for a query that needs only the newest rows.
 
-    The candidates are a time within the hot tier, the end of the moved data, and then the starts of progressively older
-    units (moved time ranges).
+    The query fetches the rows after a cutoff, and tries the next cutoff if it gets too few. The candidates are a time
+    within the hot tier, the end of the moved data, and then the starts of older and older moved time ranges.
     """
     need = scan.newest
     if need is None:
@@ -67,7 +66,7 @@ def list_cutoffs(stores: Stores, scan: DatasetScan, may_use_replica: bool) -> li
 
 
 def cut_scan(scan: DatasetScan, cutoff: datetime | None, end: datetime | None = None) -> DatasetScan:
-    """Return a copy of `scan` restricted to `[cutoff, end)`. If `cutoff` is None, no restriction is added."""
+    """Return a copy of `scan` that reads only the times in `[cutoff, end)`, or all times if `cutoff` is None."""
     if cutoff is None:
         return replace(scan, newest=None)
     return replace(scan, bounds=(*scan.bounds, *_range_bounds(scan, cutoff, end)))
@@ -81,9 +80,10 @@ def _range_bounds(scan: DatasetScan, cutoff: datetime, end: datetime | None) -> 
 def count_newest_rows(
     engine: duck.Connection, scan: DatasetScan, cutoff: datetime, end: datetime | None = None
 ) -> list[int]:
-    """Count the fetched rows in `[cutoff, end)` for each part of `scan.newest`.
+    """Count the fetched rows in `[cutoff, end)`, to check whether a query for the newest rows has found enough.
 
-    Call this right after fetching the result of `cut_scan`. Each count stops at the number of rows that its part needs.
+    Return one count for each SELECT in `scan.newest.parts`. Counting stops at the number of rows that the SELECT needs.
+    Call this right after fetching the scan that `cut_scan` returned.
     """
     bounds = _range_bounds(scan, cutoff, end)
     condition = " AND ".join(f"instant {bound.operator} ?" for bound in bounds)
@@ -103,15 +103,18 @@ def count_newest_rows(
 
 
 def are_enough(scan: DatasetScan, counts: Sequence[int]) -> bool:
-    """Return whether the counts from `count_newest_rows` prove that older rows cannot change the query's result."""
+    """Return whether a query for the newest rows has fetched enough rows, so that older rows need not be read.
+
+    `counts` comes from `count_newest_rows`.
+    """
     parts = scan.newest.parts if scan.newest else ()
     return all(count >= part.count for part, count in zip(parts, counts, strict=True))
 
 
 def _guess_cutoff(stores: Stores, scan: DatasetScan, count: int, may_use_replica: bool) -> datetime | None:
-    """Return the time of the hot table's `count`-th newest matching row, or None if it cannot be determined.
+    """Return the time of the `count`-th newest matching row in the hot table, or None if it cannot be found.
 
-    Using this time as the cutoff avoids fetching the whole hot table.
+    A query for the newest `count` rows can then skip the older rows, instead of fetching the whole table.
     """
     dataset = scan.dataset
     template = "SELECT {0} FROM (SELECT {1} FROM {2} WHERE {3} ORDER BY 1 DESC LIMIT 1 OFFSET {4}) AS newest (instant)"

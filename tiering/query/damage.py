@@ -1,7 +1,8 @@
-"""Detect damaged Parquet files in the lake, so that a query does not return wrong values from them.
+"""Detect damaged Parquet files on S3, so that a query does not return wrong values from them.
 
-DuckDB does not verify Parquet's page checksums, and a flipped bit can give a wrong value instead of an error. A scan
-therefore hashes its objects if they are few and small, and otherwise those that are recorded as damaged.
+DuckDB does not verify Parquet's page checksums, so a flipped bit can give a wrong value instead of an error. If a query
+reads only a few small files, all of them are hashed first. Otherwise only the files that were reported as damaged are
+hashed.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ HASHED_BYTES_MAX = 4 << 20
 def find_damaged_object(
     engine: duck.Connection, stores: Stores, objects: Sequence[LiveObject], suspects: Collection[str]
 ) -> LiveObject | None:
-    """Return the first checked S3 object whose hash differs from its recorded hash, or None.
+    """Return the first S3 object whose SHA-256 differs from its recorded hash, or None.
 
-    If the objects are many or large, only `suspects` are checked. Missing objects are left for the scan to report.
+    If the objects are many or large, only those whose location is in `suspects` are checked. A missing object is
+    ignored here, because reading it fails later.
     """
     if len(objects) <= HASHED_OBJECTS_MAX and sum(file.size_bytes for file in objects) <= HASHED_BYTES_MAX:
         hashes = duck.hash_files(engine, [file.location for file in objects]) if objects else {}
@@ -36,7 +38,7 @@ def find_damaged_object(
 
 
 def explain_failure(stores: Stores, scans: Sequence[DatasetScan], error: errors.TieringError) -> None:
-    """Raise CorruptCopy if DuckDB could not decode a file, and an object that the scans may have read is damaged."""
+    """Raise CorruptCopy if `error` is a DuckDB decoding error and one of the query's Parquet files is damaged."""
     for scan in scans if duck.is_decoding_error(error) else ():
         with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
             objects = list_live_objects(connection, scan.dataset.name)
@@ -47,7 +49,7 @@ def explain_failure(stores: Stores, scans: Sequence[DatasetScan], error: errors.
 
 
 def describe_damage(operation: str, lake_object: LiveObject) -> errors.CorruptCopy:
-    """Build the error of an operation that has met a damaged object."""
+    """Build a CorruptCopy error that names a damaged Parquet file and says how to repair it."""
     cause = (
         f"{lake_object.location} is damaged: its sha256 differs from the checksum that was recorded when the file was "
         "written"

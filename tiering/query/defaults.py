@@ -1,6 +1,7 @@
-"""Let queries handle columns that were added, renamed or changed after rows had moved.
+"""Let queries handle columns that were added, renamed or changed after rows were moved out of a table.
 
-Supplies the values of such columns for older lake files, and warns where the values are unknown or outdated.
+This module supplies the values of such columns for older Parquet files, and warns if the values are unknown or
+outdated.
 """
 
 from __future__ import annotations
@@ -34,9 +35,10 @@ from tiering.stores.opening import Stores
 
 
 def lake_defaults(engine: duck.Connection, stores: Stores, scan: DatasetScan, files: Sequence[str]) -> ColumnDefaults:
-    """Return what is needed to read older lake files: defaults for added columns, and old names of renamed ones.
+    """Return the default values and former column names that are needed to read older Parquet files.
 
-    The columns' initial defaults are converted to the lake's types.
+    A file lacks the columns that were added after it was written. Each such column gets the default that it was added
+    with, converted to its Parquet type.
     """
     columns = [column for column in scan.columns if column.initial_default is not None]
     renames = _find_renamed_columns(engine, stores, scan, files)
@@ -61,9 +63,10 @@ def lake_defaults(engine: duck.Connection, stores: Stores, scan: DatasetScan, fi
 def _find_renamed_columns(
     engine: duck.Connection, stores: Stores, scan: DatasetScan, files: Sequence[str]
 ) -> list[tuple[dict[str, str], list[str]]]:
-    """Group lake files by the column names used in their `_exact` JSON, as (current name → old name, files).
+    """Group Parquet files by the names that the columns had when each file was written.
 
-    Parquet footers are read only if a column has been renamed.
+    Return one pair for each group: a mapping from current name to old name, and the files. The old names are needed as
+    keys into the JSON column `_exact`. Parquet footers are read only if a column has been renamed.
     """
     current_names = {column.field_id: column.name for column in scan.columns if column.kind in KINDS_WITH_SPECIALS}
     if not files or set(current_names.values()) <= set(scan.dataset.key):
@@ -85,9 +88,9 @@ def _find_renamed_columns(
 
 @contextmanager
 def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
-    """Warn if a scan reads moved rows to which a schema migration has not been applied.
+    """Warn if a query reads warm or cold rows that have missed a schema migration of the application's table.
 
-    If the `with` block fails on such values, raise IncompatibleColumns with the remedy.
+    If the `with` block fails on such rows, raise IncompatibleColumns with instructions for fixing them.
     """
     dataset = scan.dataset
     state = read_change_state(stores, scan.dataset)
@@ -122,7 +125,7 @@ def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
 
 
 def warn_of_unknown_values(engine: duck.Connection, scan: DatasetScan) -> None:
-    """Warn about each column that is NULL in older fetched rows because its real value there is unknown."""
+    """Warn about each column that was added later, and is NULL in older rows because its value is unknown."""
     dataset = scan.dataset
     for column, until in ((c, c.unknown_until) for c in scan.columns if c.unknown_until):
         time_column = quote_identifier(dataset.time_column)

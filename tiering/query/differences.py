@@ -1,4 +1,7 @@
-"""Collect the reasons why DuckDB's answer may differ from psql's, and check which apply to the fetched rows."""
+"""Find reasons why DuckDB's result for a query may differ from PostgreSQL's, so that the user can be warned.
+
+Some differences matter only for certain data, so this module also checks them against the fetched rows.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,19 @@ from tiering.query.views import DatasetView
 from tiering.stores.opening import Stores
 
 COMPARED_TEXTS_MAX = 10_000
-"""The most distinct texts that PostgreSQL sorts to show that a collation makes no difference. More cause a warning."""
+"""The maximum number of distinct strings sent to PostgreSQL to test whether it sorts them as DuckDB does.
+
+With more strings, the query warns about the sort order without testing.
+"""
 
 
 def find_time_differences(
     select: Node, scans: Sequence[DatasetScan], settings: SqlSettings, time_zone: str
 ) -> list[DialectDifference]:
-    """List the differences that the time zone and the date style cause. DuckDB runs the statement in `time_zone`."""
+    """List the ways in which time zone or date style could make DuckDB's result differ from PostgreSQL's.
+
+    `time_zone` is the zone in which DuckDB runs the statement.
+    """
     values = StatementValues(select, [column for scan in scans for column in scan.visible_columns])
     differences = list(find_style_differences(select, values, settings.database))
     differences += find_zone_differences(select, values, time_zone)
@@ -45,7 +54,10 @@ def find_time_differences(
 def find_sort_differences(
     stores: Stores, select: Node, scans: Sequence[DatasetScan], text_names: Sequence[str]
 ) -> list[DialectDifference]:
-    """List the differences in the order of text and of NULLs. `text_names` are the columns of domains over text."""
+    """List the places in a SELECT where DuckDB may sort text or NULLs differently from PostgreSQL.
+
+    `text_names` lists the columns whose type is a PostgreSQL domain over text.
+    """
     table_scans = [scan for scan in scans if isinstance(scan, TableScan)]
     if scans and not table_scans:
         return []  # PostgreSQL has no answer for documents that could differ

@@ -1,7 +1,8 @@
-"""Translate a scan's conditions and columns into a MongoDB filter and projection.
+"""Translate a SQL query's conditions and columns into a MongoDB filter and projection.
 
-DuckDB still evaluates the statement, so a filter may match too much, as it does for an array's elements or under a
-collation. It must match every document whose typed column (`stores/bson/typed.py`) passes.
+The filter may match too many documents, for example by matching an element of an array, because DuckDB applies the
+conditions again. The filter must never exclude a document that satisfies the SQL condition. `stores/bson/typed.py`
+defines how fields become SQL columns.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from tiering.stores.bson.text import parse_key
 from tiering.stores.mongo.remove import ids_filter
 
 CHARACTERS_MAX = 1 << 20
-"""Longer lists of values are not sent, because a command has at most 16 MiB."""
+"""The maximum total length of the filter values sent to MongoDB, which limits a command to 16 MiB."""
 
 _BINARY = 5
 _ID_TYPES = (OBJECT_ID, edit.STRING, edit.INT32, edit.INT64, edit.DOUBLE, DECIMAL, edit.DATE, _BINARY, edit.DOCUMENT)
@@ -39,13 +40,13 @@ _KINDS_OF_TYPE = {
     "object": (),
     "timestamp": (),
 }
-"""For each BSON type that MongoDB can find by an index range, the column kinds that can hold its values."""
+"""Maps each BSON type that MongoDB can find with an index to the SQL column types that can hold its values."""
 
 
 def choose_bounds(scan: DatasetScan) -> list[BoundFilter]:
-    """Choose the filters, other than on time, to send to MongoDB.
+    """Choose which of a query's filters to send to MongoDB, apart from the filters on time.
 
-    An equality filter on `_id` is sent without any others, so that it finds every version of a document.
+    If there is an equality filter on `_id`, only that filter is sent, so that every version of the document is found.
     """
     fields = {field.name: field for field in scan.dataset.fields}
     chosen = []
@@ -63,7 +64,7 @@ def choose_bounds(scan: DatasetScan) -> list[BoundFilter]:
 
 
 def build_filter(scan: DatasetScan, bound: BoundFilter) -> Mapping[str, Any]:
-    """Convert a filter returned by `choose_bounds` to a MongoDB query filter."""
+    """Convert one condition of a SQL query, such as `price > 10`, to a MongoDB query filter."""
     if bound.column == ID_COLUMN:
         return ids_filter(list(map(parse_key, bound.values)))
     field = next(field for field in scan.dataset.fields if field.name == bound.column)
@@ -74,7 +75,7 @@ def build_filter(scan: DatasetScan, bound: BoundFilter) -> Mapping[str, Any]:
 
 
 def choose_projection(scan: DatasetScan) -> dict[str, str]:
-    """Return a MongoDB projection of the top-level fields that the scan needs; empty to fetch whole documents."""
+    """Return a MongoDB projection of the top-level fields that a query needs, or {} to fetch whole documents."""
     names = {column.name for column in scan.columns}
     paths = [ID_COLUMN, time_field(scan.dataset).name]
     paths += [field.path for field in scan.dataset.fields if scan.shows_exact or field.name in names]

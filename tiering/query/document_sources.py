@@ -1,7 +1,8 @@
-"""Load a query's documents from the hot and the warm collection, reading only those that can affect its answer.
+"""Load the documents that a SQL query needs from the hot and warm MongoDB collections into DuckDB.
 
-The server applies the conditions. A document that fails them still hides an older version that passes, so the `_id`s of
-the passing ones are looked up afterwards. If those are too many, the collection is read without the conditions instead.
+MongoDB applies the query's conditions. However, a matching document may be outdated, with a newer version that does not
+match. The `_id`s of the matching documents are therefore looked up again afterwards. If there are too many `_id`s, the
+collection is read without the conditions instead.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ from tiering.stores.opening import Stores
 
 IDS_AT_ONCE = 10_000
 LOOKUP_COST = 4
-"""About how many documents can be read in order in the time that it takes to look up one."""
+"""The cost of looking up one document by `_id`, as the number of documents that a sequential read gets in that time."""
 LATE_DOCUMENTS_MAX = 100
-"""The limit on late documents that are read only to look for conflicts outside the query's conditions.
+"""The maximum number of hot documents that a query reads only to check for conflicts with their moved versions.
 
-Further conflicts are reported after the next daily check.
+Any further conflicts are reported after the next daily check.
 """
 
 _WANTED = '"wanted ids"'
@@ -45,10 +46,10 @@ _PASSING = '"passing ids"'
 
 
 class DocumentSources:
-    """Loads one scan's documents from MongoDB into DuckDB.
+    """Loads the documents that a query needs from one dataset's MongoDB collections into DuckDB.
 
-    Hot documents go into the relation `late`, and warm documents into `sealed`. `span` is the time range to read, or
-    None if it is unbounded.
+    Hot documents go into the DuckDB table `<dataset> late`, and warm documents into `<dataset> sealed`. `span` is the
+    time range to read, or None to read all times.
     """
 
     def __init__(
@@ -69,11 +70,11 @@ class DocumentSources:
         return bool(self._bounds or self._span) and not self._is_by_id
 
     def load_hot(self, progress: Progress) -> None:
-        """Load the hot documents that may pass the conditions."""
+        """Load the documents from the hot collection that may match the query's conditions into DuckDB."""
         self._fill("late", self._read(self._hot, self._span, self._bounds), progress)
 
     def load_warm(self, moved: Sequence[UnitRecord], progress: Progress) -> None:
-        """Load the warm documents of these units that may pass the conditions."""
+        """Load the documents from the warm collection that lie in the time ranges `moved` and may match the query."""
         if self._bounds and moved:
             batches = self._within_units(moved, self._read(self._warm, self._span, self._bounds))
         else:
@@ -81,9 +82,10 @@ class DocumentSources:
         self._fill("sealed", batches, progress)
 
     def load_other_versions(self, moved: Sequence[UnitRecord], progress: Progress) -> None:
-        """Load the other versions of matching documents, which the filters excluded but which may hide a match.
+        """Load other versions of the matching documents, so that a match can be discarded if it is outdated.
 
-        The dataset's view must exist before this call, and must be redefined afterwards.
+        The query's filters may have excluded these versions. The dataset's DuckDB view must exist before this call, and
+        must be redefined afterwards.
         """
         hot_count = self._hot.documents.estimated_count(self._hot.collection)
         if not self._bounds and hot_count <= LOOKUP_COST * sum(record.row_count for record in moved):
@@ -127,7 +129,7 @@ class DocumentSources:
             yield from typed_batches(self._scan, self._warm.read_undated())
 
     def _within_units(self, moved: Sequence[UnitRecord], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Filter warm documents to the time ranges of `moved`, as `_read_warm_units` does.
+        """Keep only the warm documents that lie in the time ranges `moved`, whose moves have completed.
 
         Documents outside these ranges are old copies awaiting deletion, or belong to an unfinished move.
         """
@@ -144,9 +146,10 @@ class DocumentSources:
             append_batches(self._engine, self._scan, "late", typed_batches(self._scan, batches), lambda *_: None)
 
     def _read_late_documents(self, moved: Sequence[UnitRecord]) -> Iterator[pa.RecordBatch]:
-        """Read hot documents that are undated or fall in a moved time range, to check them for conflicts.
+        """Read hot documents that have no date or lie in an already moved time range, to check them for conflicts.
 
-        A condition might match the combination of such a document and its moved version, but neither version alone.
+        Such a document may have a second version in the warm or cold tier. A condition might match the combination of
+        the two versions, but neither version alone.
         """
         hot = self._hot
         if not self._bounds or self._scan.dataset.late == "replace":
@@ -166,9 +169,9 @@ class DocumentSources:
             self._engine.execute(f"CREATE OR REPLACE TEMP TABLE {_PASSING} AS {select}", values)
 
     def _want_ids(self, select: str) -> int:
-        """Store the `_id`s returned by `select` for `_look_up`, and return their number.
+        """Save the `_id`s that `select` returns in a DuckDB table, and return their number.
 
-        They are kept in a DuckDB table, which can spill to disk.
+        `_look_up` later fetches these documents from MongoDB. A table is used because it can spill to disk.
         """
         numbered = f"SELECT _id, row_number() OVER () AS number FROM ({select})"
         with duck.map_errors("read", self._scan.dataset.name):
@@ -182,9 +185,9 @@ class DocumentSources:
             yield from typed_batches(self._scan, place.documents.find_batches(place.collection, ids, self._fields))
 
     def _merge_into(self, place: str, batches: Iterable[pa.RecordBatch]) -> None:
-        """Add documents to the relation `place`, keeping one row per `_id`.
+        """Add documents to the DuckDB table `<dataset> <place>`, keeping one row per `_id`.
 
-        A lookup can return a document that is already loaded, if its `_id` has several equal representations.
+        A lookup can return a document that is already loaded, because MongoDB treats `_id`s such as 1 and 1.0 as equal.
         """
         if self._fill(f"more {place}", batches, lambda *_: None):
             more = self._relation(f"more {place}")
@@ -204,7 +207,7 @@ def _ranges_of(records: Sequence[UnitRecord]) -> Sequence[tuple[datetime, dateti
 
 
 def typed_batches(scan: DatasetScan, batches: Iterable[RawBatch]) -> Iterator[pa.RecordBatch]:
-    """Convert documents to the columns of a scan."""
+    """Convert batches of BSON documents to Arrow record batches with the columns that `scan` requests."""
     names = [*arrow_schema(scan.columns).names]
     for batch in filter(len, batches):
         rows, _ = to_lake_batch(batch, scan.dataset)

@@ -22,12 +22,13 @@ _HAS_NUMBER = f"starts_with(_id, '{{') AND regexp_matches(_id, {quote_literal(HA
 
 
 def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequence[str]) -> pa.Table | None:
-    """Hide old document versions whose `_id` differs from a newer version's only in its number type.
+    """Hide outdated versions of documents whose `_id` has another number type, such as 1 instead of 1.0.
 
-    Call this before `define_view`.
+    MongoDB treats such `_id`s as equal, but their text differs. Call this before `define_view`.
 
     Returns:
-        The `_id` and time of the moved documents with a number in their `_id` that a hot one hides; or None.
+        The `_id` and time of each warm or cold document with a number in its `_id` that a hot document replaces, or
+        None if no comparison was needed.
     """
     late, sealed, superseded = (_table(scan, place) for place in ("late", "sealed", "superseded"))
     time = quote_identifier(scan.dataset.time_column)
@@ -65,7 +66,10 @@ def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequ
 
 
 def find_hidden_versions(engine: duck.Connection, scan: DatasetScan, files: Sequence[str]) -> pa.Table:
-    """Return the `_id` and time of each moved document that is hidden by a hot document with identical `_id` text."""
+    """Return the `_id` and time of each warm or cold document whose `_id` also occurs in the hot tier.
+
+    The `_id`s are compared as text, so 1 and 1.0 count as different.
+    """
     time = quote_identifier(scan.dataset.time_column)
     moved = f"SELECT _id, {time} AS instant FROM {_table(scan, 'sealed')} UNION ALL {_select_cold(scan, files)}"
     hot = f"SELECT _id FROM {_table(scan, 'late')}"
@@ -75,9 +79,9 @@ def find_hidden_versions(engine: duck.Connection, scan: DatasetScan, files: Sequ
 
 
 def _list_number_types(engine: duck.Connection, select: str) -> set[str]:
-    """Return the BSON number types among the `_id`s of `select`, such as "Int" and "Long".
+    """Return the BSON number types, such as "Int" and "Long", of the `_id`s that the SQL query `select` returns.
 
-    The set includes "" if a non-numeric `_id` may have several equal representations.
+    The set includes "" if an `_id` is not a plain number but may contain one.
     """
     statement = f"SELECT DISTINCT regexp_extract(_id, {_NUMBER_TYPE}, 1) FROM ({select}) WHERE {_HAS_NUMBER}"
     return {name for (name,) in engine.execute(statement).fetchall()}
@@ -88,9 +92,10 @@ def _table(scan: DatasetScan, place: str) -> str:
 
 
 def _select_cold(scan: DatasetScan, files: Sequence[str]) -> str:
-    """Return a SELECT of the `_id` and time of the cold documents.
+    """Return a DuckDB SELECT of the `_id` and time of the documents in the cold tier.
 
-    It includes the table `warm`, which holds the documents from lake files that lack a declared field.
+    The SELECT reads the Parquet `files` and the DuckDB table `<dataset> warm`. That table holds the cold documents from
+    older files that lack a column for one of the policy's fields.
     """
     sources = [_table(scan, "warm"), *([read_parquet_call(scan, files, ColumnDefaults())] if files else [])]
     time = quote_identifier(scan.dataset.time_column)

@@ -1,8 +1,10 @@
-"""Fetch a document dataset's typed columns for a query. For each `_id`, hot wins over warm, and warm over cold.
+"""Fetch a MongoDB dataset's documents from all tiers, as rows for a SQL query.
 
-The read order is hot tier, ledger, warm tier, and the ledger again; if a unit moved meanwhile, the caller retries. Time
-bounds are widened to whole units. An undated document has a NULL time, which no time bound matches. A hot document
-hides its old copy also if it fails the conditions itself (document_sources.py).
+If an `_id` exists in several tiers, the hot version is preferred to the warm one, and the warm version to the cold one.
+This holds even if the preferred version does not match the query (document_sources.py).
+
+The hot tier is read first, then the list of moved time ranges, then the warm tier, and then that list again. If the
+list has changed, the caller retries. A document without a date has a NULL time, so it matches no time filter.
 """
 
 from __future__ import annotations
@@ -44,14 +46,14 @@ from tiering.stores.opening import Stores
 
 
 def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
-    """Load a dataset's hot and warm documents into DuckDB, and define its view over them and the lake files.
+    """Load a dataset's hot and warm documents into DuckDB, and create a view of them and the Parquet files.
 
     Returns:
-        The start of each warm or cold unit that was read.
+        The start of each warm or cold time range that was read.
 
     Raises:
-        NotFound: a unit moved meanwhile; retry.
-        PolicyError: units have moved with another `time_format`.
+        NotFound: Documents moved to another tier during the read. The caller should retry.
+        PolicyError: The policy's `time_format` has changed since documents were moved.
     """
     dataset = scan.dataset
     begin, end = _widen_to_units(scan)
@@ -104,7 +106,7 @@ def _require_unmoved(stores: Stores, scan: DatasetScan, records: Sequence[UnitRe
 def _count_conflicts(
     engine: duck.Connection, stores: Stores, scan: DatasetScan, files: Sequence[str], hidden_by_number: pa.Table | None
 ) -> int:
-    """Count the scan's moved documents that are in conflict with the hot one that hides them."""
+    """Count the warm or cold documents in a query that conflict with a hot document that has the same `_id`."""
     if scan.dataset.late == "replace":
         return 0
     hidden = pa.concat_tables(t for t in (find_hidden_versions(engine, scan, files), hidden_by_number) if t is not None)
@@ -130,9 +132,10 @@ def _warn_of_collation(scan: DatasetScan, hot: DatasetCollection) -> None:
 def _open_complete_files(
     engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord], progress: Progress
 ) -> list[str]:
-    """Return the lake files that contain a column for every declared field that the scan needs.
+    """Return the Parquet files that have a column for every document field that the query needs.
 
-    Documents from files written before a field was declared are loaded into the table `warm` instead.
+    A file lacks a column if it was written before the field was added to the policy. The documents of such files are
+    decoded and loaded into the DuckDB table `<dataset> warm` instead.
     """
     files, _ = open_files(engine, stores, scan, cold)
     declared_names = {field.name for field in scan.dataset.fields}
@@ -154,7 +157,7 @@ def _open_complete_files(
 
 
 def _fill_superseded(engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]) -> None:
-    """Load the `_id`s of the lake's documents that are superseded or deleted."""
+    """Load the `_id`s of replaced or deleted documents into DuckDB, so that the query skips their old copies."""
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         superseded = list_superseded(connection, scan.dataset.name)
     keys_of: dict[datetime, list[bytes]] = {}
@@ -168,7 +171,7 @@ def _fill_superseded(engine: duck.Connection, stores: Stores, scan: DatasetScan,
 
 
 def _widen_to_units(scan: DatasetScan) -> tuple[datetime, datetime]:
-    """Return the query's time bounds, widened to unit boundaries."""
+    """Return the query's time range, rounded outwards to the periods in which data is moved, such as months."""
     begin = EARLIEST
     end = LATEST
     for bound in scan.bounds:

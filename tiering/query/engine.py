@@ -32,7 +32,7 @@ from tiering.stores.temporary import temporary_directory
 log = logging.getLogger(__name__)
 
 Progress = Callable[[str, int], None]
-"""Called with (place, rows) as rows are fetched."""
+"""A callback that receives the source of the rows, such as "hot" or "warm", and the number of rows just fetched."""
 
 _BEFORE_ANY_ROW = datetime(1000, 1, 1, tzinfo=UTC)
 _TYPES: dict[Kind, str] = {
@@ -51,12 +51,15 @@ _TYPES: dict[Kind, str] = {
     Kind.EXACT_TEXT: "VARCHAR",
 }
 KINDS_WITH_SPECIALS = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
-"""Column kinds with values that their lake type cannot represent, such as NaN. These are stored in `_exact`."""
+"""The column types with values that Parquet cannot represent, such as a numeric NaN or an infinite date.
+
+Such values are stored as text in the extra JSON column `_exact`.
+"""
 
 
 @dataclass(frozen=True)
 class BoundFilter:
-    """A pushed-down filter with its constants evaluated."""
+    """A condition such as `price >= 10` that is applied while fetching rows, with its constants already evaluated."""
 
     column: str
     operator: str
@@ -64,11 +67,11 @@ class BoundFilter:
 
     @cached_property
     def extremes(self) -> tuple[Any, Any]:
-        """The least and the greatest value."""
+        """The smallest and the largest of the filter's values."""
         return min(self.values), max(self.values)
 
     def as_sql(self, collation: str = "") -> sql.Composable:
-        """Return the condition for PostgreSQL. The values are literals, because COPY takes no parameters."""
+        """Return the filter as a PostgreSQL condition. The values are literals, because COPY takes no parameters."""
         literals = sql.Literal(self.values if len(self.values) > 1 else self.values[0])
         form = "{}{} IN {}" if len(self.values) > 1 else "{}{} " + self.operator + " {}"
         collate = sql.SQL(" COLLATE {}").format(sql.Identifier(collation)) if collation else sql.SQL("")
@@ -77,11 +80,12 @@ class BoundFilter:
 
 @dataclass(frozen=True, slots=True)
 class RowFilter:
-    """A SQL condition that only PostgreSQL applies, in a scan that reads a table in separate block ranges.
+    """An extra SQL condition that PostgreSQL applies when a table is read in many short transactions.
 
     Attributes:
-        prepare: is called before each statement, to send the values that must not be in its text.
-        is_indexed: the hot table has an index for it, and needs no pieces.
+        condition: The SQL condition.
+        prepare: Called before each statement, to send values that must not appear in the SQL text.
+        is_indexed: Whether the hot table has an index for the condition, so that it can be read in one statement.
     """
 
     condition: sql.Composable
@@ -91,17 +95,21 @@ class RowFilter:
 
 @dataclass(frozen=True, slots=True)
 class DatasetScan(ABC):
-    """The columns and rows to fetch from one dataset. kinds.py has a subclass for each kind of dataset.
+    """Describes which columns and rows to fetch from one dataset for a query.
+
+    kinds.py has the subclasses for PostgreSQL tables and MongoDB collections.
 
     Attributes:
-        bounds: filters on the key, which all versions of a row pass or fail alike.
-        only_for_identity: columns that are needed only to hide older versions of a row, and may be NULL otherwise.
-        value_bounds: filters on other columns. A row that fails them is still needed if it hides an older version.
-        summary: the aggregates to fetch instead of those matching rows that have no other version.
-        is_piecewise: read each block range of a table in a snapshot of its own, and hide no older version.
-        shows_exact: the statement names `_exact`.
-        newest: set if older rows cannot change the answer once enough newer ones are found.
-        time_zone: the zone in which DuckDB runs the statement. Rows are always fetched in UTC.
+        bounds: The filters on key columns. All versions of a row have the same key, so these filters are always safe.
+        only_for_identity: The columns that are fetched only to recognise outdated versions of a row. They may be NULL
+            where that is unnecessary.
+        value_bounds: The filters on other columns. A row that fails them is still needed if it replaces an older
+            version.
+        summary: The aggregates that PostgreSQL computes instead of sending rows, for rows that have only one version.
+        is_piecewise: Whether to read each block range of a table in its own snapshot, and keep outdated versions.
+        shows_exact: Whether the statement mentions `_exact`, the JSON column for values that Parquet cannot represent.
+        newest: Set if the query needs only the newest rows, so that fetching can stop early.
+        time_zone: The time zone in which DuckDB runs the statement. Rows are always fetched in UTC.
     """
 
     dataset: Dataset
@@ -133,30 +141,33 @@ class DatasetScan(ABC):
 
     @property
     def pushed_bounds(self) -> tuple[BoundFilter, ...]:
-        """The filters that the store applies."""
+        """The query's filters that are sent to the database, so that fewer rows are fetched."""
         return (*self.bounds, *self.value_bounds)
 
     def find_summary(self, select: Node) -> AggregateSummary | None:
-        """Return the aggregates of a statement, if the store can compute them."""
+        """Return the statement's aggregates if the database can compute them instead of sending rows, or else None."""
         return None
 
     def lake_defaults(self, engine: duck.Connection, stores: Stores, files: Sequence[str]) -> ColumnDefaults:
-        """Return the values of the columns that older lake files lack."""
+        """Return the default values for columns that were added after the Parquet `files` were written."""
         return ColumnDefaults()
 
     def superseded_tests(self, engine: duck.Connection) -> list[str]:
-        """Return the conditions that hide a row `r` whose newer version is in another unit."""
+        """Return SQL conditions that exclude a row (aliased `r`) if a newer version of it is in another time range."""
         return []
 
     @property
     def postgres_text_columns(self) -> list[str]:
-        """The names of visible non-text columns whose values are fetched in PostgreSQL's text form."""
+        """The names of the query's columns that DuckDB receives as text, although they have another type."""
         return []
 
     @property
     @abstractmethod
     def half_typed_columns(self) -> set[str]:
-        """The columns in which NULL may stand for an unrepresentable value that is stored in `_exact`."""
+        """The columns in which NULL may stand for a value that does not fit the column's type, such as a numeric NaN.
+
+        The real value is then in the JSON column `_exact`.
+        """
 
     @property
     @abstractmethod
@@ -165,9 +176,10 @@ class DatasetScan(ABC):
 
     @property
     def exact_identity(self) -> tuple[str, ...]:
-        """The key columns whose value may be stored in `_exact`, with NULL in the column itself.
+        """The key columns that can have values that Parquet cannot represent, such as a numeric NaN.
 
-        The time column is never included, because its value lies within a unit's time range.
+        Such a value is NULL in its column, and must be read from the JSON column `_exact`. The time column is never
+        included, because a moved row always has an ordinary time.
         """
         kinds = {column.name: column.kind for column in self.columns}
         time = self.dataset.time_column
@@ -180,7 +192,7 @@ class DatasetScan(ABC):
 
     @property
     def condition(self) -> tuple[str, list[Any]]:
-        """The bounds as a condition for DuckDB, and its parameters."""
+        """The filters on key columns as a DuckDB WHERE condition, together with the condition's parameters."""
         tests = []
         for bound in self.bounds:
             operator = "IN" if len(bound.values) > 1 else bound.operator
@@ -199,7 +211,7 @@ class DatasetScan(ABC):
 
     @property
     def symbols(self) -> tuple[str, ...]:
-        """The symbols that the query filters on; empty for all."""
+        """The stock symbols that the query's WHERE clause selects. Empty if it does not filter by symbol."""
         return tuple(
             value
             for b in self.bounds
@@ -216,13 +228,13 @@ class DatasetScan(ABC):
         return max((min(self._bound_times(bound)) for bound in lower_bounds), default=EARLIEST)
 
     def _bound_times(self, bound: BoundFilter) -> Iterator[datetime]:
-        """Yield the times of a filter's values, including at least the earliest and the latest."""
+        """Convert the values of a time filter to datetimes. At least the earliest and the latest are returned."""
         position_of = time_axis(self.dataset).position_of
         times = [position_of(value) for value in bound.extremes]
         return filter(None, times if all(times) else map(position_of, bound.values))
 
     def overlaps(self, begin: datetime | None, end: datetime | None) -> bool:
-        """Return whether `[begin, end)` can contain a matching row. None means unbounded."""
+        """Return whether the time range `[begin, end)` can contain a matching row. None means unbounded."""
         for bound in self.bounds:
             if bound.column == self.dataset.time_column:
                 if bound.operator in (">", ">=", "=") and end is not None and end <= min(self._bound_times(bound)):
@@ -240,19 +252,20 @@ class DatasetScan(ABC):
         return True
 
     def splits_range(self, begin: datetime, end: datetime) -> bool:
-        """Return whether a bound on the time lies inside `[begin, end)`, so that only some rows of it match."""
+        """Return whether the query's time filter may select only part of the time range `[begin, end)`."""
         bounds = (bound for bound in self.bounds if bound.column == self.dataset.time_column)
         return any(b.operator == "=" or begin < at < end for b in bounds for at in self._bound_times(b))
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnDefaults:
-    """Describes how to read lake files that were written before a column was added or renamed.
+    """Describes how to read Parquet files that were written before a column was added or renamed.
 
     Attributes:
-        typed: column name → DuckDB's text of the value.
-        exact: for each value that only `_exact` can hold, its JSON and the files that have the column.
-        renamed: groups of files, each with present name → name in their `_exact`, for the columns that they have.
+        typed: Maps the name of each added column to its default value, as text that DuckDB can cast.
+        exact: The defaults that Parquet cannot represent, such as NaN. Each entry has the JSON to add to the column
+            `_exact`, and the files that already have the column and so need no default.
+        renamed: Groups of files. Each group has a mapping from current column names to the names used in those files.
     """
 
     typed: Mapping[str, str | None] = field(default_factory=dict)
@@ -260,15 +273,15 @@ class ColumnDefaults:
     renamed: Sequence[tuple[Mapping[str, str], Sequence[str]]] = ()
 
     def value_of(self, name: str) -> str:
-        """Return the `default_value` of a column for `read_parquet`, which casts it."""
+        """Return the SQL literal that DuckDB's `read_parquet` should use for the column `name` if a file lacks it."""
         text = self.typed.get(name)
         return "NULL" if text is None else quote_literal(text)
 
     def patch_exact_column(self, scan: str) -> str:
-        """Wrap the `read_parquet` call `scan` in SQL that brings the files' `_exact` column up to date.
+        """Wrap the `read_parquet` call `scan` in SQL that adapts the column `_exact` to the table's current columns.
 
-        Renamed columns get their current names. Defaults that only `_exact` can hold are added for files that lack the
-        column.
+        `_exact` is a JSON object with the values that Parquet cannot represent, keyed by column name. The keys of
+        renamed columns are updated. If a file lacks a column whose default is such a value, the default is added.
         """
         if not self.exact and not self.renamed:
             return scan
@@ -289,7 +302,7 @@ def _file_condition(files: Sequence[str]) -> str:
 
 
 def exact_member(name: str) -> str:
-    """Return a DuckDB expression that extracts a column's text from the JSON in `_exact`."""
+    """Return DuckDB SQL that reads the column `name` from `_exact`, the JSON of values that Parquet cannot hold."""
     pointer = "/" + name.replace("~", "~0").replace("/", "~1")
     return f"json_extract_string({EXACT_COLUMN}, {quote_literal(pointer)})"
 
@@ -317,9 +330,9 @@ def open_engine(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any
 
 @contextmanager
 def single_threaded(engine: duck.Connection) -> Iterator[None]:
-    """Limit DuckDB to one thread within the `with` block, for calls of `fill_table`.
+    """Limit DuckDB to one thread within the `with` block, while fetched rows are being inserted.
 
-    Only one thread inserts a batch, and the others would busy-wait.
+    Only one thread inserts a batch, and the other threads would waste CPU time waiting.
     """
     with duck.map_errors("set threads of", "DuckDB"):
         (threads,) = engine.execute("SELECT current_setting('threads')").fetchall()[0]
@@ -333,7 +346,11 @@ def single_threaded(engine: duck.Connection) -> Iterator[None]:
 def fill_superseded(
     engine: duck.Connection, scan: DatasetScan, groups: Sequence[tuple[pa.Array, datetime, datetime]]
 ) -> None:
-    """Create the table `<dataset> superseded`: the `_id`s to hide in the lake files, each with a time range."""
+    """Create the DuckDB table `<dataset> superseded`, which lists outdated documents in the Parquet files.
+
+    Each of `groups` has the `_id`s that the query must skip, and the start and end of the time range that contains
+    them.
+    """
     table = quote_identifier(f"{scan.dataset.name} superseded")
     with duck.map_errors("fill", table):
         engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} (_id VARCHAR, begins TIMESTAMPTZ, ends TIMESTAMPTZ)")
@@ -354,10 +371,10 @@ def define_view(
     *,
     has_newer_versions: bool = True,
 ) -> None:
-    """Create the DuckDB view that combines a dataset's fetched rows and lake files, without outdated versions.
+    """Create the DuckDB view that combines a dataset's fetched rows and Parquet files, without outdated versions.
 
-    Late rows (written after their time range moved) take precedence over sealed rows (being moved). Both take
-    precedence over warm and cold rows.
+    If a key occurs more than once, a row that was written after its time range was moved has the highest priority. Next
+    come rows that are being moved, and then warm and cold rows.
 
     `files` and `defaults` come from `lake.open_files`. Empty tables are omitted from the view, so call this again after
     loading more rows.
@@ -385,10 +402,10 @@ def define_view(
 
 
 def _not_shadowed_clause(scan: DatasetScan, newer_tables: Sequence[str], *other_tests: str) -> str:
-    """Return the WHERE clause that hides the rows `r` with a newer version.
+    """Return a WHERE clause that excludes each row (aliased `r`) whose key also occurs in one of `newer_tables`.
 
-    DuckDB streams `r` through an IN. For NOT EXISTS or ANTI JOIN it keeps the side with the lower estimate in memory,
-    and it estimates no rows for files that are read by field id.
+    The clause uses IN, because DuckDB then streams the rows of `r`. With NOT EXISTS or ANTI JOIN, DuckDB would load the
+    Parquet files into memory, because it wrongly estimates that they have no rows.
     """
     if scan.dataset.append_only or scan.is_piecewise:
         return ""
@@ -406,7 +423,7 @@ def _key_expression(scan: DatasetScan, name: str) -> str:
 
 
 def read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:
-    """Return the DuckDB SQL that reads lake files, matching columns by Parquet field ID.
+    """Return the DuckDB SQL that reads Parquet `files`, matching columns by field ID rather than by name.
 
     A column that was added after a file was written gets its initial default.
     """

@@ -1,4 +1,4 @@
-"""Implement EXPLAIN for `tiering query`: show what is fetched from each store and, with ANALYZE, DuckDB's plan."""
+"""Implement EXPLAIN for `tiering query`: show what is fetched from each tier and, with ANALYZE, DuckDB's plan."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _OPTION = re.compile(
 
 
 class ExplainMode(Enum):
-    """Whether EXPLAIN runs its statement."""
+    """Distinguishes plain EXPLAIN, which only shows the plan, from EXPLAIN ANALYZE, which also runs the statement."""
 
     PLAN = auto()
     ANALYZE = auto()
@@ -55,7 +55,10 @@ def split_explain(text: str) -> tuple[ExplainMode | None, str]:
 
 
 def describe_plan(stores: Stores, scans: Sequence[DatasetScan], profile: pa.Table | None) -> pa.Table:
-    """Return the lines of a plan. `profile` is the result of the statement with `PROFILE_PREFIX`."""
+    """Return the output of EXPLAIN as a table with one line of text per row.
+
+    `profile` is DuckDB's JSON profile of the statement for EXPLAIN ANALYZE, and None for plain EXPLAIN.
+    """
     lines = [line for scan in scans for line in _describe_scan(stores, scan)]
     lines.append("Run in DuckDB")
     if profile is not None:

@@ -30,22 +30,22 @@ from tiering.stores.opening import Stores
 log = logging.getLogger(__name__)
 
 UNITS_HEATED_MAX = 100
-"""A query that reads more units than this does not count as an access to any of them."""
+"""If a query reads more time ranges than this, the access statistics of the individual ranges are not updated."""
 
 ATTEMPTS = 6
-"""How often the rows are read before giving up. A query fails only if a unit moves during every attempt."""
+"""How many times a query tries to fetch its rows, if concurrent moves between tiers keep interrupting it."""
 
 T = TypeVar("T")
 UnitBegins = dict[str, list[datetime]]
-"""The start of each unit that was read, by dataset."""
+"""Maps each dataset's name to the start times of the time ranges that a query has read."""
 
 
 def fetch_scans(
     engine: duck.Connection, stores: Stores, scans: Sequence[DatasetScan], progress: Progress, may_use_replica: bool
 ) -> list[DatasetScan]:
-    """Fetch each scan's rows into a DuckDB view, and record the reads in the access statistics.
+    """Fetch the rows that a query needs into one DuckDB view per dataset, and update the access statistics.
 
-    Return the scans as they were finally run, including any time cutoff (cutoffs.py).
+    Return the scans that were actually run. A scan for only the newest rows may have gained a time filter (cutoffs.py).
     """
     scans = [replace(scan, warn=cache(scan.warn)) for scan in scans]  # a repeated fetch would repeat its warnings
     fetch = partial(_fetch_once, engine, stores, progress=progress, may_use_replica=may_use_replica)
@@ -77,12 +77,13 @@ def _search_cutoff(
     candidates: Sequence[datetime],
     counts: Sequence[int],
 ) -> datetime | None:
-    """Return the latest candidate cutoff that includes enough rows, or None if no candidate does.
+    """Find how far back in time a query for the newest rows must read to get enough rows.
 
-    `counts` are the row counts already found for `candidates[0]`.
+    Return the latest time in `candidates` that is far enough back, or None if there is none. `counts` are the row
+    counts already found for `candidates[0]`.
 
-    Each step reads only this dataset, and only the range that it adds. A search that finds nothing has therefore read
-    no row twice, and the whole query costs at most about twice as much as one without a cutoff.
+    Each step reads only the rows between two candidates, so the search reads no row twice. At worst, the query costs
+    about twice as much as reading everything at once.
     """
     for end, cutoff in pairwise(candidates):
         fetch([cut_scan(scan, cutoff, end)])
@@ -113,7 +114,10 @@ def _fetch_once(
 
 
 def count_access(stores: Stores, scan: DatasetScan, begins: Sequence[datetime]) -> None:
-    """Record a scan in the access statistics. `begins` are the start times of the units that it read."""
+    """Record a read of a dataset in the access statistics.
+
+    `begins` are the starts of the time ranges that were read.
+    """
     if scan.now:
         stores.heat.touch(scan.dataset.name, scan.now, begins if len(begins) <= UNITS_HEATED_MAX else (), scan.symbols)
 
@@ -157,7 +161,10 @@ def _fetch_from_replica(
 
 
 def retry_after_moves(subject: str, fetch: Callable[[], T]) -> T:
-    """Call `fetch`, and retry if a concurrent move makes it raise NotFound. Gives up after ATTEMPTS calls."""
+    """Call `fetch`, and retry if it raises NotFound because rows moved to another tier during the read.
+
+    Raises StoreUnavailable after ATTEMPTS failed calls.
+    """
     for attempt in range(1, ATTEMPTS + 1):
         try:
             return fetch()

@@ -1,4 +1,7 @@
-"""Skip the lake files whose recorded key ranges rule out a match. Like DuckDB, this compares text by its bytes."""
+"""Let a query skip Parquet files whose recorded minimum and maximum key values rule out a match.
+
+Text is compared byte by byte, as DuckDB compares it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from tiering.stores.postgres.slices import has_plain_equality
 
 
 def skip_by_key(connection: Connection, scan: DatasetScan, cold: list[UnitRecord]) -> list[UnitRecord]:
-    """Return the cold units that can have a row within a scan's bounds. `connection` is to the ledger."""
+    """Return the time ranges in `cold` whose Parquet files may contain keys that match the query's filters.
+
+    The minimum and maximum keys of each file are read from Tiering's metadata tables through `connection`.
+    """
     columns = {column.name: column for column in scan.columns if column.name != scan.dataset.time_column}
     for bound in scan.bounds:
         column = columns.get(bound.column)
@@ -28,9 +34,10 @@ def skip_by_key(connection: Connection, scan: DatasetScan, cold: list[UnitRecord
 
 
 def may_match(operator: str, values: Sequence[Any], extremes: Sequence[Any] | None) -> bool:
-    """Return whether a file could contain a value that satisfies `operator` against any of `values`.
+    """Return whether a Parquet file could contain a value that matches a filter, given its minimum and maximum.
 
-    `extremes` is the file's (minimum, maximum), or None if unknown. `values` must be sorted.
+    The filter compares with `values`, which must be sorted, using `operator`. `extremes` is the file's (minimum,
+    maximum), or None if unknown.
     """
     if extremes is None or type(extremes[0]) is not type(values[0]):
         return True
@@ -44,9 +51,9 @@ def may_match(operator: str, values: Sequence[Any], extremes: Sequence[Any] | No
 
 
 def _comparable_values(column: Column, bound: BoundFilter) -> list[Any]:
-    """Return a filter's values, sorted and in the format of the recorded key ranges.
+    """Return a filter's values, sorted and converted for comparison with a Parquet file's minimum and maximum.
 
-    Return an empty list if key ranges cannot be used for this filter.
+    Return an empty list if the column or the values cannot be compared that way.
     """
     if not has_plain_equality(column):
         return []

@@ -33,7 +33,7 @@ from tiering.stores.postgres.partitions import described_columns
 
 
 class TableScan(DatasetScan):
-    """A scan of a PostgreSQL table."""
+    """Describes which columns and rows a query fetches from a PostgreSQL table."""
 
     @staticmethod
     @override
@@ -43,7 +43,10 @@ class TableScan(DatasetScan):
     def load_rows(
         self, engine: duck.Connection, stores: Stores, snapshot: StatementSnapshot, progress: Progress
     ) -> ScannedUnits:
-        """Load the rows that are in PostgreSQL. Raises NotFound if the snapshot is outdated."""
+        """Copy the table's hot and warm rows from PostgreSQL into DuckDB.
+
+        Raises NotFound if a table was renamed or rewritten after `snapshot` was taken.
+        """
         return tables.load_rows(engine, stores, snapshot, self, progress)
 
     @override
@@ -72,7 +75,7 @@ class TableScan(DatasetScan):
 
 @dataclass(frozen=True, slots=True)
 class UntieredScan(TableScan):
-    """A scan of a table that has all its rows in the hot database."""
+    """Describes what a query fetches from an ordinary PostgreSQL table, whose rows are never moved to another tier."""
 
     is_empty: bool = False
 
@@ -102,7 +105,10 @@ class UntieredScan(TableScan):
 
 
 class DocumentScan(DatasetScan):
-    """A scan of a MongoDB collection. A document's raw bytes and hash are columns only if the statement names them."""
+    """Describes which fields and documents a query fetches from a MongoDB collection.
+
+    The columns with a document's raw BSON and its MD5 hash exist only if the statement mentions them.
+    """
 
     @staticmethod
     @override
@@ -148,7 +154,7 @@ class DocumentScan(DatasetScan):
 
 
 def scan_class_of(dataset: Dataset) -> type[DatasetScan]:
-    """Choose how to scan a dataset of rows or documents."""
+    """Return the DatasetScan subclass for a dataset: tiered table, untiered table or MongoDB collection."""
     if not dataset.is_tiered:
         return UntieredScan
     return select_by_kind(dataset, table=TableScan, documents=DocumentScan, files=None)

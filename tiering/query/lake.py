@@ -1,7 +1,7 @@
-"""Choose the Parquet files that a query reads from the lake.
+"""Choose the Parquet files on S3 that a query reads.
 
-A compacted file is used if the query needs all the files that were combined into it. Otherwise each unit (time range)
-is read from its own file.
+Each time range has its own file, and small files may also have been combined into a larger, compacted file. A query
+uses a compacted file only if it needs every file that was combined into it.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from tiering.stores.opening import Stores
 log = logging.getLogger(__name__)
 
 CACHED_BYTES_MAX = 64 << 20
-"""The scan size above which DuckDB's file cache is disabled, since it would grow up to the memory limit."""
+"""If a query reads more bytes of Parquet files than this, DuckDB's file cache is disabled to save memory."""
 
 
 def open_files(
     engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
 ) -> tuple[list[str], ColumnDefaults]:
-    """Choose the lake files for the units `cold`, and allow DuckDB to read them after it is locked down.
+    """Choose the Parquet files for the time ranges `cold`, and add them to the files that DuckDB may read.
 
-    Return the files, and the default values of the columns that they lack.
+    Return the files, and the default values of the columns that older files lack.
     """
     files, defaults = choose_files(engine, stores, scan, cold)
     if files:
@@ -40,9 +40,10 @@ def open_files(
 def choose_files(
     engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
 ) -> tuple[list[str], ColumnDefaults]:
-    """Return the lake files that hold exactly the units `cold`, and the defaults of the columns that they lack.
+    """Return the Parquet files for the time ranges `cold`, and default values for the columns that older files lack.
 
-    Call this instead of `open_files` if DuckDB runs no user SQL and is never locked down.
+    Unlike `open_files`, this does not add the files to DuckDB's list of allowed paths. Use it if DuckDB runs no user
+    SQL, so that its file access is never restricted.
     """
     files = [record.location for record in cold]
     if not files:
@@ -70,9 +71,10 @@ def choose_files(
 
 
 def _are_files_readable(engine: duck.Connection, stores: Stores, files: Sequence[CompactedFile]) -> bool:
-    """Return whether compacted files are undamaged and have their recorded row count.
+    """Return whether compacted Parquet files are undamaged and have their recorded row count.
 
-    DuckDB caches the footers that this reads. A bad file is not an error, because the original files are authoritative.
+    A bad file is not an error, because the query can read the smaller files that it was made from. DuckDB caches the
+    footers that this check reads.
     """
     duck.connect_to_files(engine, stores.objects, [file.location for file in files])
     objects = [LiveObject(file.dataset, None, file.location, file.size_bytes, file.sha256) for file in files]

@@ -25,7 +25,10 @@ def declare_datasets(
     *,
     allows_untiered: bool,
 ) -> None:
-    """Define a view with the columns of each dataset that was not fetched. No row is read."""
+    """Create a placeholder DuckDB view for each dataset that the query has not fetched, so that SHOW TABLES lists it.
+
+    The views have the right columns, but reading rows from them raises an error.
+    """
     missing_names = []
     for dataset in stores.policies.datasets:
         is_readable = dataset.is_tiered or (allows_untiered and dataset.hot == "postgresql")

@@ -1,9 +1,10 @@
-"""Define the DuckDB macros that make values stored as text compare and convert as in PostgreSQL.
+"""Define DuckDB macros that make PostgreSQL types such as enums and intervals behave correctly in a query.
 
-plan/rewrite.py inserts the macro calls into the statement. The definitions depend on the rows that were fetched.
+DuckDB receives the values of these types as text. plan/rewrite.py wraps them in macro calls, and this module defines
+the macros once the rows have been fetched.
 
-A type that DuckDB cannot compare is ordered by PostgreSQL itself: it sorts the distinct texts, and an ENUM with that
-order maps each text to its rank. The result is exact for any type, including those of extensions.
+If DuckDB cannot compare a type, PostgreSQL sorts the distinct values, and the macro maps each value to its position in
+that order. This is exact for any type, including the types of extensions.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from tiering.stores.postgres.connection import Postgres
 
 RANKED_MAX = 1_000_000
 RANKED_BYTES_MAX = 100_000_000
-"""The most distinct values, and their total size, that are sent to PostgreSQL to be sorted."""
+"""The maximum total size of the distinct values that a query sends to PostgreSQL to be sorted."""
 
 _INTERVAL_MACROS = (
     f"{INTERVAL_PARTS[0]}(x) AS year(x) * 12 + month(x)",
@@ -42,17 +43,21 @@ _INTERVAL_MACROS = (
 
 @dataclass(frozen=True, slots=True)
 class Macros:
-    """Creates the DuckDB macros for one query. `database` is the PostgreSQL database that defines the types."""
+    """Creates the DuckDB macros that let one query treat values stored as text like their PostgreSQL types.
+
+    `database` is the PostgreSQL database that defines the types.
+    """
 
     engine: duck.Connection
     database: Postgres
     views: Mapping[str, DatasetView]
 
     def define(self, macros: Iterable[Macro]) -> Iterator[str]:
-        """Define the macros, and yield warnings about them.
+        """Create the given macros in DuckDB, and yield any warnings for the user.
 
         Raises:
-            BadQuery: a constant is not of the column's type, the type has no order, or there are too many values.
+            BadQuery: A constant is not valid for the column's type, the type cannot be sorted, or the column has too
+                many distinct values.
         """
         # Grouping comes first, because it changes the texts in the views.
         for macro in sorted(macros, key=lambda macro: macro.purpose is not MacroPurpose.GROUPING):
@@ -91,7 +96,7 @@ class Macros:
             self.engine.execute(f"CREATE OR REPLACE TEMP MACRO {definition}")
 
     def _texts_query(self, origin: TextOrigin) -> tuple[str, list[Any]]:
-        """Return a query, with its parameters, that lists the values of an origin's columns and constants as `x`."""
+        """Return SQL and parameters that select every value of the columns and constants in `origin` as `x`."""
         parts = ["SELECT unnest(?::VARCHAR[]) AS x"]
         values = [sorted(origin.constants)]
         for dataset, column in sorted(origin.columns):
@@ -104,7 +109,10 @@ class Macros:
         return " UNION ALL ".join(parts), values
 
     def _spelling_expression(self, origin: TextOrigin) -> str:
-        """Return a SQL expression that maps each constant to PostgreSQL's canonical text, as stored values use it."""
+        """Return a DuckDB expression that converts each constant in `origin` to the form in which PostgreSQL prints it.
+
+        Stored values are already in that form, so they can then be compared with the constants as text.
+        """
         with _explain_comparison_errors(origin):
             spellings = catalog.canonical_spellings(self.database, origin.type, sorted(origin.constants))
         cases = " ".join(
@@ -113,7 +121,7 @@ class Macros:
         return f"CASE x {cases} ELSE x END" if cases else "x"
 
     def _rank_expression(self, macro: Macro) -> str:
-        """Return an expression for the rank of the text `x` in PostgreSQL's order."""
+        """Return a DuckDB expression that maps a value's text, `x`, to its position in PostgreSQL's sort order."""
         texts, values = self._texts_query(macro.origin)
         self.engine.execute(f"CREATE OR REPLACE TEMP TABLE tiering_texts AS SELECT DISTINCT x FROM ({texts})", values)
         statement = "SELECT count(*), coalesce(sum(strlen(x)), 0) FROM tiering_texts"
@@ -134,7 +142,7 @@ class Macros:
         return f"coalesce({rank}, {list(other_ranks.values())}[{other_index} + 1])"
 
     def _index_expression(self, name: str, texts: Sequence[str]) -> str:
-        """Return an expression for the index of `x` in a list of texts, which takes constant time."""
+        """Return a DuckDB expression for the index of `x` in `texts`. It uses an ENUM type for constant-time lookup."""
         if not texts:
             return "NULL::BIGINT"
         self.engine.register("incoming", pa.table({"x": texts, "n": pa.array(range(len(texts)))}))
@@ -143,7 +151,10 @@ class Macros:
         return f"enum_code(TRY_CAST(x AS {name}))::BIGINT"
 
     def _unify_spellings(self, macro: Macro) -> bool:
-        """Make the views use a single text for equal values, such as 1.0 and 1.00. Return whether anything changed."""
+        """Make the DuckDB views show equal values, such as 1.0 and 1.00, as the same text, so that they group together.
+
+        Return whether any value was changed.
+        """
         texts, values = self._texts_query(macro.origin)
         table = f"{macro.name}_spellings"
         # A constant of the statement cannot be respelled, so its spelling wins.
@@ -163,9 +174,10 @@ class Macros:
 
 
 def respell_constants(database: Postgres, select: Node, macro: Macro) -> None:
-    """Replace each call of an EQUALITY macro on a constant with the constant's canonical text.
+    """Replace each constant that a SELECT passes to `macro` with the text that PostgreSQL prints for that value.
 
-    Otherwise every call would expand to a CASE over all the constants.
+    The macro call is removed. This keeps long IN lists fast, because each call would expand to a CASE over all the
+    constants.
     """
     origin = macro.origin
     with _explain_comparison_errors(origin):

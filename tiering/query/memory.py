@@ -1,4 +1,4 @@
-"""Choose a query's memory limit from the machine and the process's cgroup."""
+"""Choose the default memory limit for a query from the size of the machine's memory and the cgroup's limit."""
 
 from __future__ import annotations
 

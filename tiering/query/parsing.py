@@ -1,4 +1,7 @@
-"""Parse a statement within the limits on its size and depth, which docs/reference/limits.md states."""
+"""Parse a SQL statement with DuckDB, and reject it if it is too long or too deeply nested.
+
+The limits are documented in docs/reference/limits.md.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,10 @@ def parse_select(engine: duck.Connection, text: str) -> Iterator[Node]:
 
 @contextmanager
 def _allow_deep_recursion() -> Iterator[None]:
-    """Raise Python's recursion limit. All threads share it, so deep statements take turns."""
+    """Increase Python's recursion limit within the `with` block, so that a deeply nested statement can be analysed.
+
+    The limit is global, so a lock lets only one thread at a time enter the block.
+    """
     with _RECURSION_LOCK:
         limit = sys.getrecursionlimit()
         sys.setrecursionlimit(limit + DEPTH_MAX * _FRAMES_PER_LEVEL)

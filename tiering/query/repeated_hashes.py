@@ -1,6 +1,7 @@
-"""Find out whether a hash repeats among any number of rows, in bounded memory.
+"""Check whether two different rows have the same hash, using limited memory for any number of rows.
 
-DuckDB's GROUP BY spills too, but its memory still grows with the groups: 128 MB do not suffice for 60 million.
+`tiering fsck` uses this to look for duplicate keys. DuckDB's GROUP BY needs too much memory even when it spills to
+disk: more than 128 MB for 60 million groups.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 Pairs = NDArray[np.uint64]
-"""An array with two columns: a hash, and its *owner*, a number that identifies the row it came from."""
+"""An array with two columns: a hash, and a number that identifies the row that was hashed (the hash's owner)."""
 
 CHUNK_ROWS = 1 << 19
 _FILE_COUNT = 32
 
 
 def has_shared_hash(batches: Iterable[Pairs], scratch_dir: Path | None, chunk_rows: int = CHUNK_ROWS) -> bool:
-    """Return whether any hash occurs with two different owners in the (hash, owner) pairs.
+    """Return whether two different rows have the same hash, given batches of (hash, row identifier) pairs.
 
     Input that does not fit in one chunk is first partitioned by hash into temporary files.
 
     Raises:
-        OSError: the scratch directory is full.
+        OSError: The scratch directory is full.
     """
     chunks = _join_batches(batches, chunk_rows)
     first_chunk = next(chunks)
@@ -48,7 +49,7 @@ def has_shared_hash(batches: Iterable[Pairs], scratch_dir: Path | None, chunk_ro
 
 
 def _join_batches(batches: Iterable[Pairs], chunk_rows: int) -> Iterator[Pairs]:
-    """Yield chunks of at least `chunk_rows`, and then a shorter one, which may be empty."""
+    """Concatenate batches into chunks of at least `chunk_rows` rows. The last chunk is shorter, and may be empty."""
     pending = [np.empty((0, 2), np.uint64)]
     row_count = 0
     for batch in batches:
@@ -62,7 +63,10 @@ def _join_batches(batches: Iterable[Pairs], chunk_rows: int) -> Iterator[Pairs]:
 
 
 def _distribute(chunk: Pairs, files: Sequence[IO[bytes]]) -> None:
-    """Append each pair to the file that its hash's lowest bits select, and drop those bits."""
+    """Partition (hash, row identifier) pairs into `files` by the lowest bits of the hash.
+
+    Those bits are shifted out, so that partitioning a file again uses the next bits.
+    """
     numbers = (chunk[:, 0] % _FILE_COUNT).astype(np.uint8)
     chunk[:, 0] //= _FILE_COUNT
     for number, file in enumerate(files):

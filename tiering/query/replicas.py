@@ -1,8 +1,8 @@
-"""Read hot rows from a replica that has replayed everything committed before the query started.
+"""Let a query read hot rows from a PostgreSQL replica that has caught up with the primary.
 
-The ledger, warm rows and list of lake files still come from the primary, in a later snapshot. As with two separate
-databases, a unit that moves in between is seen twice and deduplicated. A lagging replica is never used, because it
-could return an old version of a row that has since moved.
+Tiering's metadata and the warm rows still come from the primary, in a later snapshot. Rows that move between the two
+snapshots are read twice and then deduplicated. A lagging replica is never used, because it could return an old version
+of a row that has since moved.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ PAUSE_SECONDS = 0.01
 
 @contextmanager
 def open_replica(stores: Stores) -> Iterator[Stores | None]:
-    """Yield the stores with a replica as the hot database, or None if there is no replica or it is lagging."""
+    """Yield a copy of `stores` that uses a replica as the hot database, or None if no replica is up to date.
+
+    One replica is chosen at random, and only that replica is checked.
+    """
     replicas, target_lsn = find_replicas(stores.hot)
     if not replicas:
         yield None

@@ -1,9 +1,9 @@
 """Find duplicate values of keys and unique indexes across all tiers, for `tiering fsck`.
 
-Once a row has been moved out of its table, the table's indexes no longer stop its values from being reused.
+Once a row has been moved out of its table, the table's unique indexes no longer stop its values from being reused.
 
-The search reads the tables in pieces, and so holds no long snapshot. A concurrent write can mislead it, so what it
-finds is confirmed in one snapshot.
+The search reads the tables in many short transactions, to avoid holding a long snapshot. A concurrent write could cause
+a false match, so any duplicates are then confirmed in a single snapshot.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ _POLICY_KEY = "key"
 
 
 def find_reused_keys(stores: Stores) -> Iterator[FsckFinding]:
-    """Yield a finding for each key or unique index that the rows of all tiers violate. Deep archive is not read."""
+    """Yield an fsck finding for each key or unique index that has duplicate values when all tiers are combined.
+
+    Datasets that have files in S3 deep archive are skipped.
+    """
     for dataset in (dataset for dataset in stores.policies.datasets if dataset.hot == "postgresql"):
         units = stores.ledger.units(dataset.name, fingerprints=False)
         if not dataset.is_tiered or not units or any(map(is_deep_archived, units)):
@@ -48,7 +51,10 @@ def find_reused_keys(stores: Stores) -> Iterator[FsckFinding]:
 
 
 def _list_indexes(stores: Stores, dataset: Dataset) -> list[UniqueIndex]:
-    """List the unique indexes to check, adding the policy's key if no index has exactly those columns."""
+    """List the unique indexes of a table whose values `tiering fsck` checks for duplicates across tiers.
+
+    The key from the policy file is added if no index has exactly its columns.
+    """
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         indexes = list_unguarded_indexes(connection, dataset)
     key = dataset.table_key

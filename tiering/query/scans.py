@@ -1,4 +1,4 @@
-"""Plan what a query fetches from a dataset: which columns, which rows, and whether aggregates are enough."""
+"""Plan which columns and rows a query fetches from a dataset, and whether PostgreSQL can aggregate them first."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _TRUNCATING_KINDS = (Kind.TIMESTAMP, Kind.DATE)
 """Column kinds for which casting a constant can truncate it, so that a pushed-down filter may match extra rows."""
 _CALENDAR_KINDS = (Kind.TIMESTAMPTZ, *_TRUNCATING_KINDS)
 _ORDERED_TIME_KINDS = (*_CALENDAR_KINDS, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.UUID)
-"""The time columns that every store sorts alike. Text follows its collation."""
+"""The types of time column that sort the same in every tier. Text is excluded, because it depends on a collation."""
 
 
 def plan_scan(
@@ -39,7 +39,10 @@ def plan_scan(
     columns: tuple[Column, ...],
     time_zone: str,
 ) -> DatasetScan:
-    """Evaluate the constants of a dataset's filters in the statement's time zone, and return its scan."""
+    """Plan which columns and rows a query fetches from one dataset, and whether its aggregates can be pushed down.
+
+    The constants in the query's filters are evaluated in `time_zone`.
+    """
     used_names = set(need.columns)
     if need.wants_exact:
         # `_exact` covers only fetched columns, so fetch every column that can have such a value.
@@ -159,7 +162,7 @@ def _evaluate_date_filter(engine: duck.Connection, condition: ColumnFilter) -> I
 
 
 def _evaluate_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
-    """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
+    """Evaluate a filter's constants in DuckDB. Return None if the database could not safely apply the filter."""
     values: list[Any] = []
     is_time = kind in _CALENDAR_KINDS
     if is_time:
@@ -185,7 +188,10 @@ def _evaluate_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kin
 
 
 def _evaluate_document_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
-    """Like `_evaluate_filter`, but for MongoDB, where float, boolean and decimal constants can be pushed down too."""
+    """Evaluate the constants of a filter on a MongoDB field. Return None if MongoDB cannot safely apply the filter.
+
+    Unlike `_evaluate_filter`, this also accepts float and boolean constants.
+    """
     if kind is Kind.FLOAT8:
         values = tuple(_evaluate_constants(engine, condition.values, "({})::DOUBLE"))
         is_safe = all(value is not None and math.isfinite(value) for value in values)

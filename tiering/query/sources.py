@@ -1,4 +1,4 @@
-"""Decide what each table name of a statement means: a dataset, an untiered table, or a view of the trading policy."""
+"""Resolve the table names in a SQL query to tiered datasets, untiered tables or predefined views of trading data."""
 
 from __future__ import annotations
 
@@ -78,9 +78,9 @@ def _refuse_dataset_without_table(stores: Stores, reference: Node) -> None:
 
 
 def _warn_about_daily_bars(stores: Stores, view: str, dataset: Dataset, warn: Callable[[str], None]) -> None:
-    """Warn if a trading view of price bars omits daily bars that are stored in a separate dataset.
+    """Warn if a query reads a view of stock price bars, but the daily bars are stored in a separate dataset.
 
-    The view does not include them, because a bar that is in both datasets would appear twice.
+    The view omits that dataset, because a bar that is in both datasets would appear twice.
     """
     daily = stores.policies.dataset(trading_names.PLATFORM_BARS)
     if dataset.name != trading_names.BARS or daily is None:

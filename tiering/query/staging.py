@@ -1,9 +1,10 @@
-"""Store the rows that a query has fetched in DuckDB relations named `<dataset> <place>`.
+"""Store the rows that a query has fetched in DuckDB, in one table for each dataset and source.
 
-A *place* is where the rows came from, such as `hot`, `warm`, `late` or `sealed`.
+The tables are named `<dataset> <place>`, where the place is the source of the rows, such as `hot` or `warm`.
 
-DuckDB scans a table 2,048 rows at a time, however wide they are, but a Parquet file a row group at a time. So only the
-first rows go into a table. The rest go into files beside DuckDB's spill files, and the relation becomes a view of both.
+DuckDB scans a table 2,048 rows at a time, which takes too much memory for wide rows. Only the first 24 MiB therefore go
+into a table. Further rows go into temporary Parquet files, and a view of the same name combines the table and the
+files.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _PART_NUMBERS = count()
 def fill_table(
     engine: duck.Connection, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
 ) -> int:
-    """Create or replace the DuckDB relation `<dataset> <place>` from batches, and return the row count."""
+    """Load fetched rows into a new DuckDB table, replacing any earlier one, and return the number of rows.
+
+    The table is named `<dataset> <place>`, where `place` is the source of the rows, such as "hot" or "warm".
+    """
     name = f"{scan.dataset.name} {place}"
     table = quote_identifier(name)
     columns = ", ".join(f"{quote_identifier(column)} {kind}" for column, kind in _column_types(scan).items())
@@ -43,9 +47,9 @@ def fill_table(
 def append_batches(
     engine: duck.Connection, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
 ) -> int:
-    """Append batches to the relation `<dataset> <place>`, and return the number of rows added.
+    """Append fetched rows to the DuckDB table `<dataset> <place>`, and return the number of rows added.
 
-    Each call may wrap the relation in one more view.
+    `place` is the source of the rows, such as "hot". Each call may wrap the table in one more view.
     """
     with duck.map_errors("fill", place):
         free_bytes = 0 if _is_view(engine, f"{scan.dataset.name} {place}") else TABLE_BYTES_MAX
@@ -72,7 +76,11 @@ def _add_batches(
     progress: Progress,
     free_bytes: int,
 ) -> int:
-    """Add batches to a relation. Columns that they lack are NULL."""
+    """Add Arrow batches to the DuckDB table `<dataset> <place>`, and return the number of rows added.
+
+    After `free_bytes` have been inserted, further rows go to temporary Parquet files. Missing columns are filled with
+    NULL.
+    """
     name = f"{scan.dataset.name} {place}"
     row_count = 0
 
@@ -112,7 +120,7 @@ def _decode(batch: pa.RecordBatch) -> pa.RecordBatch:
 def _write_file(
     engine: duck.Connection, scan: DatasetScan, schema: pa.Schema, batches: Iterable[pa.RecordBatch]
 ) -> str:
-    """Write each batch as a row group, and return the SELECT that reads them."""
+    """Write batches to a temporary Parquet file, one row group each, and return a DuckDB SELECT that reads the file."""
     (directory,) = engine.execute("SELECT current_setting('temp_directory')").fetchall()[0]
     path = f"{directory}/rows-{next(_PART_NUMBERS)}.parquet"
     options = {"use_dictionary": False, "write_statistics": False, "store_decimal_as_integer": True}

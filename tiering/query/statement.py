@@ -1,4 +1,4 @@
-"""Run a user's statement on the fetched rows, with PostgreSQL's meaning of their types, and explain its errors."""
+"""Run a user's SELECT in DuckDB on the fetched rows, following PostgreSQL's type rules, and add hints to errors."""
 
 from __future__ import annotations
 
@@ -70,11 +70,11 @@ _HINTS = (
 
 @dataclass(frozen=True, slots=True)
 class PreparedStatement:
-    """A statement that is ready to run once its macros are defined.
+    """A SELECT that has been rewritten for DuckDB, with the macros that it needs and its possible warnings.
 
     Attributes:
-        outputs: the result's columns; empty if no column is stored as text.
-        has_only_tables: whether PostgreSQL could run it, because it reads no documents.
+        outputs: The result's columns. This is empty if no input column needs a conversion from text.
+        has_only_tables: Whether the statement reads no MongoDB collections, so that PostgreSQL could run it too.
     """
 
     text: str
@@ -158,7 +158,7 @@ def _dataset_fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[
 
 
 def _list_text_domains(scans: Sequence[DatasetScan], datasets: Mapping[str, Sequence[ResultField]]) -> list[str]:
-    """List the columns that are stored as text and that no macro compares, because their type is a domain over text."""
+    """List the columns whose type is a PostgreSQL domain over text, which DuckDB compares as plain text."""
     names = []
     for scan in scans:
         fields = datasets[scan.dataset.name]
@@ -174,7 +174,10 @@ def run_statement(
     warn: Callable[[str], None],
     spool: ResultSpool | None,
 ) -> pa.Table:
-    """Run a statement on the datasets' views. Raises BadQuery with a hint that fits DuckDB's error."""
+    """Run a prepared SELECT in DuckDB on the fetched rows, report any warnings, and return the result.
+
+    If DuckDB rejects the statement, raise BadQuery with a hint on how to correct it.
+    """
     with _add_error_hints(stores, prepared), duck.map_errors("query", "SQL"):
         views = {need.dataset: DatasetView(engine, scan, need) for scan, need in scans}
         warnings = [*prepared.warnings, *Macros(engine, stores.hot, views).define(prepared.macros)]
@@ -203,7 +206,10 @@ def run_statement(
 
 
 def _execute(engine: duck.Connection, text: str, spool: ResultSpool | None) -> pa.Table:
-    """Run a statement and return its result. With `spool`, write the rows there and return an empty table."""
+    """Run a statement in DuckDB and return its result as an Arrow table.
+
+    If `spool` is given, the rows are written to that temporary file instead, and the returned table is empty.
+    """
     if spool is None:
         return duck.run_select(engine, text).to_arrow_table()
     relation = engine.sql(text)
@@ -213,9 +219,10 @@ def _execute(engine: duck.Connection, text: str, spool: ResultSpool | None) -> p
 
 
 def _execute_with_widening(execute: Callable[[], pa.Table], views: Sequence[DatasetView]) -> pa.Table:
-    """Execute a statement. After an overflow, repeat it with wider decimals, and then with fewer decimal places.
+    """Call `execute`, and retry with larger DECIMAL types if the statement fails with an overflow.
 
-    Starting with 128 bits would slow down every query and change the types in exported files.
+    The first retry uses 128-bit decimals. The second also drops the decimal places that are zero in every row. Always
+    using 128 bits would slow down every query and change the types in exported files.
     """
     for trims in (False, True):
         try:
@@ -253,7 +260,7 @@ def _choose_hint(cause: str, prepared: PreparedStatement) -> str:
 
 
 def _with_times_in_utc(result: pa.Table) -> pa.Table:
-    """Label the instants as UTC. DuckDB labels them with the statement's time zone, which changes no value."""
+    """Set the time zone of a result's `timestamptz` columns to UTC. The points in time do not change."""
     for index, field in enumerate(result.schema):
         if pa.types.is_timestamp(field.type) and field.type.tz not in (None, "UTC"):
             column = result.column(index).cast(pa.timestamp(field.type.unit, "UTC"))

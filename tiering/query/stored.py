@@ -1,8 +1,8 @@
-"""Read a time range in the lake's column types, for the Python client.
+"""Read a time range of one dataset from all tiers, without SQL. Tiering's Python client uses this module.
 
-A value that its typed column cannot hold is in `_exact`, and types that Parquet lacks are stored as PostgreSQL's text.
-DuckDB cannot compare such values as PostgreSQL does, so the caller supplies functions that filter and rank their
-distinct texts.
+Values have the same types as in the Parquet files. Types that Parquet lacks are text, and values that do not fit their
+column, such as a numeric NaN, are in the JSON column `_exact`. DuckDB cannot compare such values as PostgreSQL does, so
+the caller supplies functions that filter and sort them.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ _PLAIN_LITERAL = re.compile(r"-?\d+(\.\d+)?(e[+-]\d+)?|\d{4}-\d\d-\d\d( [\d:.]+(
 
 @dataclass(frozen=True, slots=True)
 class EqualityFilter:
-    """A filter on one column.
+    """A filter that accepts the rows in which one column has one of several values.
 
     Attributes:
-        texts: the accepted values as PostgreSQL's text; None if only `sift` can tell.
-        sift: returns those of the stored texts that are accepted.
+        texts: The accepted values in PostgreSQL's text format, or None if `sift` must be used instead.
+        sift: A function that takes stored values as text, and returns the values that the filter accepts.
     """
 
     column: str
@@ -69,11 +69,12 @@ class EqualityFilter:
 
 @dataclass(frozen=True, slots=True)
 class ResultSelection:
-    """The columns, rows and order of a result.
+    """Describes which columns and rows `read_rows` returns, and in which order.
 
     Attributes:
-        columns: name → the PostgreSQL type that the caller expects.
-        ranks: for each key column that orders rows of equal time, a function that numbers texts in their order.
+        columns: Maps each column's name to the PostgreSQL type that the caller expects.
+        ranks: The key columns that order rows with the same time. Each has a function that maps the column's values, as
+            text, to their sort positions.
     """
 
     columns: Mapping[str, str]
@@ -84,7 +85,11 @@ class ResultSelection:
 
 
 def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSelection, now: datetime) -> pa.Table:
-    """Read a table's rows from all tiers, each once and in order. The last column is `_exact`. Raises like `query`."""
+    """Read a table's rows in the time range `span` from all tiers, sorted and without duplicates.
+
+    The last column, `_exact`, is JSON with the values that do not fit their column's type. Raises the same errors as
+    `query`.
+    """
     require_not_replaced(stores, dataset, "read")  # an application would not see a warning
     names = {*selection.columns, *dataset.key, *(equality.column for equality in selection.filters)}
     columns = {column.name: column for column in read_layout(stores, dataset).live if column.name in names}
@@ -179,7 +184,7 @@ def _filter_condition(engine: duck.Connection, rows: str, column: Column, equali
 def _sort_expressions(
     engine: duck.Connection, rows: str, column: Column, rank: Callable[[list[str]], Mapping[str, int]]
 ) -> list[str]:
-    """Return the sort expressions of a key column."""
+    """Return DuckDB ORDER BY expressions that sort a key column as PostgreSQL would, including NaN and infinity."""
     name = quote_identifier(column.name)
     if column.kind in KINDS_WITH_SPECIALS:  # -infinity is first; infinity and then NaN are last
         exact = exact_member(column.name)
@@ -196,11 +201,11 @@ def _sort_expressions(
 def read_lake_documents(
     stores: Stores, dataset: Dataset, span: Span, texts: Mapping[str, Sequence[str]], now: datetime
 ) -> Generator[tuple[list[bytes], list[bytes]], None, None]:
-    """Yield the BSON documents of a time range from the lake, in batches and in no order. Raises like `query`.
+    """Yield the BSON documents of a time range from the Parquet files on S3, in unordered batches.
 
-    `texts` maps declared text fields to their accepted values. Each batch is a pair of lists. The first has the
-    documents that match in all these fields. The second has the documents for which the typed columns cannot tell, for
-    example because the field holds an array.
+    `texts` maps text fields to their accepted values. Each batch is a pair of lists. The first list has the documents
+    that match in all these fields. The second has the documents that the caller must check itself, for example because
+    a field holds an array. Raises the same errors as `query`.
     """
     units = stores.ledger.units(dataset.name, fingerprints=False)
     cold = [r for r in units if r.tier is Tier.COLD and r.unit.begin < span[1] and r.unit.end > span[0]]
@@ -231,7 +236,7 @@ def read_lake_documents(
 
 
 def _superseded_ids(stores: Stores, dataset: Dataset) -> list[tuple[pa.Array, datetime, datetime]]:
-    """List the `_id`s of the lake's documents that are superseded or deleted, with their unit's range."""
+    """List the `_id`s of documents in Parquet files that have since been replaced or deleted, grouped by time range."""
     ids: dict[Span, list[str]] = {}
     with stores.warm.transaction("query", dataset.name, read_only=True) as connection:
         for entry in list_superseded(connection, dataset.name):

@@ -24,7 +24,7 @@ _UNCHECKED = "aggregates"
 
 
 def summary_relation(summary: AggregateSummary, rows: sql.Composable) -> sql.Composable:
-    """Return a PostgreSQL subquery that computes the summary's groups and aggregates over `rows`."""
+    """Return a PostgreSQL subquery that groups `rows` and computes the aggregates described by `summary`."""
     groups = [
         sql.SQL('{0} COLLATE "C" AS {0}' if column.kind is Kind.TEXT else "{0}").format(sql.Identifier(column.name))
         for column in summary.groups
@@ -45,7 +45,7 @@ def summary_relation(summary: AggregateSummary, rows: sql.Composable) -> sql.Com
 
 
 def reset_table(engine: duck.Connection, scan: DatasetScan) -> None:
-    """Create an empty DuckDB table for PostgreSQL's partial aggregates, if the scan uses them."""
+    """Create an empty DuckDB table for the aggregates that PostgreSQL computes, if the query pushes any down."""
     if scan.summary:
         fill_table(engine, replace(scan, columns=scan.summary.columns), _PLACE, (), lambda *_: None)
 
@@ -53,10 +53,10 @@ def reset_table(engine: duck.Connection, scan: DatasetScan) -> None:
 def add_results(
     engine: duck.Connection, scan: DatasetScan, batches: Iterable[pa.RecordBatch], progress: Progress
 ) -> bool:
-    """Store PostgreSQL's partial aggregates in DuckDB, and return True.
+    """Store the aggregates that PostgreSQL has computed in DuckDB, and return whether they can be used.
 
-    If any of them is a special value such as NaN, store nothing and return False. The query must then fetch the rows,
-    to warn about that value.
+    If one of them is a value that DuckDB cannot represent, such as a numeric NaN, nothing is stored. The query must
+    then fetch the individual rows, so that it can warn about that value.
     """
     assert scan.summary, "only then are there results"
     fill_table(engine, replace(scan, columns=scan.summary.columns), _UNCHECKED, batches, progress)
@@ -69,9 +69,9 @@ def add_results(
 
 
 def rewrite_over_summaries(engine: duck.Connection, select: Node, scan: DatasetScan, summary: AggregateSummary) -> Node:
-    """Rewrite a SELECT to combine PostgreSQL's partial aggregates with aggregates over the dataset's view.
+    """Rewrite a SELECT to combine the aggregates that PostgreSQL computed with aggregates of the remaining rows.
 
-    The view does not contain the rows that PostgreSQL has aggregated.
+    The remaining rows, such as those in Parquet files, are in the dataset's DuckDB view.
     """
     groups = [quote_identifier(column.name) for column in summary.groups]
     duckdb_items = [*groups]
@@ -90,7 +90,10 @@ def rewrite_over_summaries(engine: duck.Connection, select: Node, scan: DatasetS
 
 
 def select_latest_times(scan: DatasetScan) -> str:
-    """Return a SELECT of the `max(time)` values that PostgreSQL computed. The summary must include that aggregate."""
+    """Return a DuckDB SELECT of the `max(time)` values that PostgreSQL computed for a query.
+
+    `scan.summary` must include that aggregate.
+    """
     assert scan.summary, "only then are there results"
     time = next(column for column in scan.columns if column.name == scan.dataset.time_column)
     result = scan.summary.result_column(ColumnAggregate("max", time))
@@ -98,7 +101,10 @@ def select_latest_times(scan: DatasetScan) -> str:
 
 
 def select_values(scan: DatasetScan, names: Collection[str]) -> list[str]:
-    """Return one `SELECT … AS value` for each group key or partial aggregate derived from the columns `names`."""
+    """Return DuckDB SELECTs of the values of the columns `names` in PostgreSQL's pushed-down aggregation.
+
+    There is one `SELECT … AS value` for each GROUP BY column and each sum, minimum or maximum.
+    """
     if not scan.summary:
         return []
     columns = [column for column in scan.summary.groups if column.name in names]

@@ -1,6 +1,7 @@
-"""Fetch a table dataset for a query: hot rows first, then warm rows in one snapshot with the ledger.
+"""Fetch the rows of a tiered PostgreSQL table into DuckDB for a query.
 
-One statement reads many partitions, because ten years of daily units are thousands of mostly small tables.
+The hot rows are read first. The warm rows and Tiering's list of moved time ranges are then read in one snapshot. Each
+statement reads many partitions at once, because ten years of daily partitions are thousands of small tables.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ from tiering.stores.postgres.rows.children import columns_equal, has_ancestors, 
 from tiering.stores.warm.segments import Segments, array_columns, series_columns
 
 TABLES_PER_STATEMENT = 100
-"""Tables per statement. Each costs planning time and two locks, and a server has locks for a few thousand tables."""
+"""The maximum number of tables that one UNION ALL statement reads.
+
+Each table costs planning time and two locks, and a PostgreSQL server has locks for only a few thousand tables.
+"""
 STATEMENT_BYTES = 1 << 20
 """The approximate size limit of one UNION ALL statement.
 
@@ -52,10 +56,13 @@ A long IN list is repeated for each table, and PostgreSQL needs about a hundred 
 
 @dataclass(frozen=True, slots=True)
 class StatementSnapshot:
-    """The transactions in which a statement reads all its tables. With one database they are the same.
+    """The open transactions on the hot and warm databases in which a query reads all its tables.
+
+    If both tiers share a database, `hot` and `warm` are the same connection.
 
     Attributes:
-        audit_position: with two databases, the end of the audit trail before either snapshot.
+        audit_position: With two databases, the position of the last audit log entry before the transactions began. It
+            is used to detect rows that moved back to the hot tier meanwhile.
     """
 
     hot: Connection
@@ -63,17 +70,19 @@ class StatementSnapshot:
     audit_position: int | None = None
 
     def end(self) -> None:
-        """Release the snapshots. The next statement on each connection takes a new one."""
+        """End the hot and warm transactions. The next statement on each connection starts a new snapshot."""
         self.hot.rollback()
         self.warm.rollback()
 
 
 @dataclass(frozen=True, slots=True)
 class ScannedUnits:
-    """The units (time ranges) that a scan covers.
+    """The time ranges (units) of a dataset that a query reads.
 
-    `begins` holds the start of each unit, and `cold` the units to read from the lake. `has_newer_versions` says whether
-    a fetched row may replace an older version of itself.
+    Attributes:
+        begins: The start of each time range.
+        cold: The time ranges that must be read from Parquet files.
+        has_newer_versions: Whether some fetched rows may replace older versions with the same key.
     """
 
     begins: list[datetime]
@@ -144,7 +153,10 @@ def load_rows(
 
 
 def load_untiered_rows(engine: duck.Connection, hot: Connection, scan: DatasetScan, progress: Progress) -> None:
-    """Load the rows of a table that has no other tier. Raises like `load_rows`."""
+    """Copy the matching rows of an untiered PostgreSQL table into DuckDB.
+
+    Raises NotFound if the table was rewritten during the read.
+    """
     table = scan.dataset.hot_table
     reader = _PlaceReader(engine, hot, scan, "hot", progress)
     reader.fill(reader.read_matching_rows([identifier(table)]))
@@ -154,7 +166,7 @@ def load_untiered_rows(engine: duck.Connection, hot: Connection, scan: DatasetSc
 def add_cold_units(
     engine: duck.Connection, stores: Stores, scan: DatasetScan, units: ScannedUnits, progress: Progress
 ) -> None:
-    """Define a dataset's view over the rows that were loaded and the lake files."""
+    """Create a dataset's DuckDB view, which combines the rows loaded from PostgreSQL with the Parquet files on S3."""
     cold = units.cold
     if scan.now:
         require_all_readable(stores, cold, scan.now)
@@ -173,9 +185,10 @@ def _bounded_partitions(hot: Connection, scan: DatasetScan, parent: str) -> list
 
 
 def _late_rows(hot: Connection, scan: DatasetScan, late: Sequence[str]) -> Iterator[sql.Composable]:
-    """Yield the relations that may contain late rows, which were written after their time range was moved.
+    """Yield the SQL relations that may contain rows written after their time range was moved (late rows).
 
-    These are the late partition or the user's unpartitioned table, and for a child dataset also its table of late rows.
+    These are the tables in `late`. For a child table, whose rows move with those of a parent table, the application's
+    own table is included too.
     """
     if not scan.dataset.parent:
         yield from map(identifier, late)
@@ -196,9 +209,10 @@ def _late_rows(hot: Connection, scan: DatasetScan, late: Sequence[str]) -> Itera
 def _sealed_rows(
     hot: Connection, scan: DatasetScan, parts: Sequence[str], attached: Set[str]
 ) -> Iterator[sql.Composable]:
-    """Yield the partitions `parts` as relations with the dataset's current columns.
+    """Yield a SQL relation for each partition in `parts`, which are being moved, with the table's current columns.
 
-    Partitions that are not in `attached` need adapting, because column changes reach them only with the next run.
+    A partition that is not in `attached` may have outdated columns until the next tiering run, so its columns are
+    adapted.
     """
     if parts:
         align = column_aligner(hot, partitions.sealed_parent(scan.dataset.name), scan.columns)
@@ -207,9 +221,10 @@ def _sealed_rows(
 
 @dataclass(frozen=True, slots=True)
 class _PlaceReader:
-    """Copies one group of a dataset's rows (`place`: late, hot, sealed or warm) from PostgreSQL into DuckDB.
+    """Copies a dataset's rows from one source in PostgreSQL into DuckDB, within the query's snapshot.
 
-    It reads in the query's snapshot. Use `read_overriding_rows` for rows that may hide older versions.
+    `place` names the source: "hot", "warm", "sealed" (rows that are being moved) or "late" (rows written after their
+    time range was moved). Use `read_overriding_rows` for rows that may replace older versions.
     """
 
     engine: duck.Connection
@@ -221,13 +236,14 @@ class _PlaceReader:
     end_snapshots: Callable[[], None] = lambda: None
 
     def fill(self, batches: Iterable[pa.RecordBatch]) -> int:
-        """Load rows into DuckDB, and count them."""
+        """Load batches of rows into this reader's DuckDB table, and return the number of rows."""
         return fill_table(self.engine, self.scan, self.place, batches, self.progress)
 
     def fill_late(self, relations: Sequence[sql.Composable], end: datetime | None) -> int:
-        """Load the rows of `relations`, of which rows before `end` may replace moved versions.
+        """Load the rows of `relations` into DuckDB, including rows that may replace versions that were moved earlier.
 
-        Return 0 if there are no such rows, and otherwise the number of rows loaded.
+        Only rows with a time before `end` can have a moved version. Return 0 if there are no such rows, and otherwise
+        the total number of rows loaded.
         """
         if end is not None and self._may_have_rows_before(relations, end):
             return self.fill(self.read_overriding_rows(relations, end))
@@ -237,7 +253,8 @@ class _PlaceReader:
     def _may_have_rows_before(self, relations: Sequence[sql.Composable], end: datetime) -> bool:
         """Return whether the relations may contain matching rows with a time before `end`.
 
-        A user's own table rarely does. In that case no tier needs to send its keys, and a child table needs no join.
+        An application's table rarely has such old rows once they have been moved. If it has none, the query can skip
+        deduplication, and need not fetch the key columns.
         """
         dataset = self.scan.dataset
         if not dataset.table or self.scan.is_piecewise:
@@ -258,7 +275,11 @@ class _PlaceReader:
     def read_matching_rows(
         self, relations: Sequence[sql.Composable], *, may_be_hidden: bool = False
     ) -> Iterator[pa.RecordBatch]:
-        """Read the rows that match all filters. Yield nothing if their aggregates could be loaded instead."""
+        """Read the rows that match all the query's filters from PostgreSQL.
+
+        If PostgreSQL can compute the query's aggregates instead, they are loaded into DuckDB and no rows are returned.
+        With `may_be_hidden`, the rows are always returned with their keys, so that outdated versions can be removed.
+        """
         if may_be_hidden:
             return self.read_rows(relations, self.scan.columns, self._conditions)
         return self.read_rows(
@@ -266,9 +287,9 @@ class _PlaceReader:
         )
 
     def read_overriding_rows(self, relations: Sequence[sql.Composable], end: datetime) -> Iterator[pa.RecordBatch]:
-        """Read the matching rows, plus the rows before `end` that fail only the filters on non-key columns.
+        """Read the matching rows, plus the rows before `end` that match only the filters on key columns.
 
-        Those rows are needed because they may hide older versions that do match.
+        The extra rows are needed for deduplication: each may replace an older, moved version that matches all filters.
         """
         scan = self.scan
         time = sql.Identifier(scan.dataset.time_column)
@@ -310,7 +331,10 @@ class _PlaceReader:
         column_names: Sequence[str],
         tests: Sequence[sql.Composable],
     ) -> Iterator[sql.Composable]:
-        """Split the relations into block ranges and yield each, releasing the query's snapshots in between."""
+        """Yield one subquery for each block range of the relations, so that each can be read in a short transaction.
+
+        The query's current transactions are ended before each subquery.
+        """
         for relation in relations:
             self.end_snapshots()
             split = split_relation(database, relation, self.scan.dataset.name)
@@ -355,9 +379,9 @@ class _PlaceReader:
 
 
 def _fill_warm(stores: Stores, warm: _PlaceReader, records: Sequence[UnitRecord], *, may_be_hidden: bool) -> None:
-    """Load the warm units into DuckDB.
+    """Load a dataset's rows in the warm tier's time ranges `records` into DuckDB.
 
-    Compressed units are fetched as whole segments, unless PostgreSQL can exclude some of their rows by time.
+    Compressed rows are fetched as whole segments, unless the query needs only part of their time range.
     """
     scan = warm.scan
     dataset = warm.scan.dataset

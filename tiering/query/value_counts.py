@@ -1,4 +1,4 @@
-"""Count the rows of each value of one column in all tiers, for the verification of an erasure."""
+"""Count how often each value of a column occurs in all tiers, to verify that a person's data has been erased."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ MEMORY_LIMIT = "256MB"
 class StoredValue(NamedTuple):
     """A distinct value of a column as text, with the number of rows that contain it.
 
-    `kind` is the column's kind, or `EXACT_TEXT` if the value is stored only in `_exact`.
+    `kind` is the column's type, or `EXACT_TEXT` for a value that Parquet cannot represent in that type, such as a
+    numeric NaN.
     """
 
     text: str
@@ -29,10 +30,10 @@ class StoredValue(NamedTuple):
 def count_values(
     stores: Stores, dataset: Dataset, name: str, row_filter: RowFilter | None, texts: Sequence[str] | None
 ) -> Iterator[list[StoredValue]]:
-    """Yield a column's distinct values with their row counts, in batches. Raises like `query`.
+    """Yield the distinct values of the column `name` in all tiers, with their row counts, in batches.
 
-    If `texts` is given, only those values are counted. Tables are read in pieces without deduplication, so older
-    versions of a row count too. The read is not recorded in the access statistics.
+    If `texts` is given, only those values are counted. Outdated versions of rows are counted too. Tables are read in
+    many short transactions, and the read is not recorded in the access statistics. Raises the same errors as `query`.
     """
     scan_class = DocumentScan if dataset.form is Form.DOCUMENTS else scan_class_of(dataset)
     names = {name, dataset.time_column, *dataset.key}

@@ -19,7 +19,8 @@ from tiering.query.stores import duck
 class DatasetView:
     """The DuckDB view of one dataset's fetched rows, whose columns can be adjusted for the user's statement.
 
-    The scan must include `_exact`. The view exposes that column only if the statement mentions it.
+    The scan must fetch `_exact`, the JSON column for values that Parquet cannot represent. The view exposes that column
+    only if the statement mentions it.
     """
 
     engine: duck.Connection
@@ -42,11 +43,11 @@ class DatasetView:
 
     @property
     def stored_view(self) -> str:
-        """The name of the view of the rows as they are stored."""
+        """The quoted name of the underlying DuckDB view, which has the fetched rows without any adjusted columns."""
         return quote_identifier(f"{self.scan.dataset.name} stored")
 
     def replace_column(self, column: str, expression: str) -> None:
-        """Redefine the view so that `column` is computed by `expression` from the stored row."""
+        """Redefine the DuckDB view so that `column` has the value of the SQL `expression`."""
         self._replaced[column] = expression
         self._define()
 
@@ -65,7 +66,10 @@ class DatasetView:
         )
 
     def widen_decimals(self, *, trims: bool) -> None:
-        """Make the decimals 128 bits wide. If `trims`, also drop the decimal places that are zero in every row."""
+        """Cast the view's DECIMAL columns to 128 bits, to avoid an overflow.
+
+        With `trims`, also drop the decimal places that are zero in every row.
+        """
         columns = [c for c in self.scan.visible_columns if c.kind is Kind.DECIMAL]
         scales = [c.scale for c in columns]
         if trims and columns:
@@ -101,7 +105,7 @@ class DatasetView:
         )
 
     def list_texts(self, names: Collection[str], limit: int) -> list[str]:
-        """List up to `limit` distinct texts of each of these columns."""
+        """List up to `limit` distinct non-NULL values, as text, from each of the columns `names`."""
         texts = []
         for select, values in self._select_values(names):
             statement = f"SELECT DISTINCT value::VARCHAR FROM ({select}) WHERE value IS NOT NULL LIMIT {limit:d}"
@@ -124,9 +128,9 @@ class DatasetView:
             yield select, []
 
     def missing_values(self) -> Iterator[str]:
-        """Yield warnings about values that the statement saw as NULL because only `_exact` can hold them.
+        """Yield a warning for each column with values that the statement saw as NULL because they do not fit its type.
 
-        Call this after the statement has run.
+        An example is a numeric NaN. Call this after the statement has run.
         """
         dataset = self.scan.dataset
         columns = self._lossy_columns()
@@ -151,9 +155,9 @@ class DatasetView:
             )
 
     def _lossy_columns(self) -> set[str]:
-        """Return the statement's columns in which NULL may stand for a value stored in `_exact`.
+        """Return the statement's columns in which a value that does not fit the type, such as NaN, appears as NULL.
 
-        The set is empty if the statement reads `_exact` itself.
+        The set is empty if the statement reads the column `_exact`, which contains those values.
         """
         if self.need.wants_exact:
             return set()

@@ -1,6 +1,6 @@
 """Export a query result as CSV, TSV, JSON, Parquet or Excel, depending on the file's suffix.
 
-In CSV and TSV, text that a spreadsheet would run as a formula is *guarded* with a leading apostrophe:
+In CSV and TSV, text that a spreadsheet would run as a formula is escaped with a leading apostrophe. See
 docs/decisions/0045-text-stays-text.md.
 """
 
@@ -41,11 +41,11 @@ ROW_GROUP_BYTES = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class ExportFormat:
-    """A file format and its options.
+    """The file format in which a query result is exported, with its options.
 
     Attributes:
-        is_raw: CSV and TSV write all text unchanged.
-        has_bom: CSV and TSV start with a byte order mark, without which Excel does not read them as UTF-8.
+        is_raw: Whether CSV and TSV output leaves text that looks like a spreadsheet formula unescaped.
+        has_bom: Whether CSV and TSV output starts with a byte order mark, which Excel needs to recognise UTF-8.
     """
 
     name: str = "csv"
@@ -55,7 +55,7 @@ class ExportFormat:
 
     @property
     def is_delimited(self) -> bool:
-        """Whether it is CSV or TSV."""
+        """Whether the format is CSV or TSV."""
         return self.name in _DELIMITERS
 
 
@@ -87,14 +87,14 @@ def format_of(path: Path) -> ExportFormat:
 
 
 def write_file(result: pa.Table | ResultSpool, path: Path, form: ExportFormat) -> int:
-    """Write all rows to a file that only its owner can read. An existing file is replaced atomically.
+    """Write a query result to a file that only its owner can read. An existing file is replaced atomically.
 
     Returns:
-        The number of cells that were guarded.
+        The number of cells that were escaped because they look like spreadsheet formulas.
 
     Raises:
-        BadArgument: the format cannot hold the result.
-        PermanentError: the file cannot be written.
+        BadArgument: The file format cannot represent the result.
+        PermanentError: The file cannot be written.
     """
     target = Path(os.path.realpath(path))
     temporary = target.with_name(f".{target.name[:50]}.{os.getpid()}")
@@ -180,7 +180,7 @@ def _with_intervals_as_text(result: pa.Table) -> pa.Table:
 
 
 def _escape_formulas(result: pa.Table) -> tuple[pa.Table, int]:
-    """Put an apostrophe before every text that a spreadsheet would take for a formula, and count them."""
+    """Prefix an apostrophe to each cell that a spreadsheet would run as a formula. Return the table and the count."""
     columns = result.columns
     total = 0
     for index, field in enumerate(result.schema):
@@ -201,7 +201,7 @@ def _escape_formula_texts(texts: Any) -> tuple[Any, int]:
 
 
 def _write_json(names: list[str], parts: Iterable[pa.Table], stream: Any, is_array: bool, subject: str) -> None:
-    """Write an object for each row, one to a line, with the values in the forms of `--json`."""
+    """Write each row as a JSON object on its own line, either as a JSON array or as JSON Lines."""
     if duplicates := [name for name in names if names.count(name) > 1]:
         raise BadArgument("write", subject, f"two columns are named {duplicates[0]}", "Rename one of them with AS.")
     stream.write(b"[" if is_array else b"")

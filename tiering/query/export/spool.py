@@ -1,4 +1,7 @@
-"""Hold a result in a temporary file, so that an export needs little memory and starts only once it has every row."""
+"""Buffer a query result in a temporary file, so that an export needs little memory.
+
+The export starts only after the query has produced every row.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class ResultSpool:
         self.num_rows = 0
 
     def fill(self, batches: Iterable[pa.RecordBatch]) -> None:
-        """Replace the stored result with `batches`, of which there must be at least one. Raises StoreFull."""
+        """Replace the stored result with `batches`, which must not be empty. Raises StoreFull if the disk is full."""
         other_batches = iter(batches)
         first_batch = next(other_batches)
         self.schema = first_batch.schema
@@ -45,7 +48,7 @@ class ResultSpool:
             ) from exc
 
     def to_batches(self) -> Iterator[pa.RecordBatch]:
-        """Read the rows, with the names and metadata that `schema` has now."""
+        """Yield the stored rows as Arrow record batches, using the column names and metadata of `self.schema`."""
         self._file.seek(0)
         for batch in pa.ipc.open_stream(self._file):
             yield pa.record_batch(batch.columns, schema=self.schema)
@@ -53,6 +56,9 @@ class ResultSpool:
 
 @contextmanager
 def open_spool(scratch_dir: Path | None) -> Iterator[ResultSpool]:
-    """Open an empty spool. Its file has no name, so nothing is left after a crash."""
+    """Yield an empty ResultSpool, which buffers a query result in a temporary file.
+
+    The file is anonymous, so a crash leaves nothing behind.
+    """
     with tempfile.SpooledTemporaryFile(_MEMORY_BYTES, dir=str(scratch_dir) if scratch_dir else None) as file:
         yield ResultSpool(file)

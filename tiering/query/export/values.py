@@ -1,4 +1,4 @@
-"""Convert the values of a result for display and for files, without losing a digit."""
+"""Convert the values of a query result to Python objects or text without losing precision, for display and export."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tiering.model.plain import plain
 from tiering.model.text import positional
 
 NUMBER_AS_TEXT = {b"tiering.values": b"numbers"}
-"""The metadata of a text column that holds numbers, such as a `numeric` without a precision."""
+"""Arrow field metadata that marks a text column as containing numbers, such as an unbounded PostgreSQL `numeric`."""
 
 
 def python_values(column: pa.ChunkedArray) -> list[Any]:
@@ -42,7 +42,7 @@ def _python_value(scalar: pa.Scalar) -> Any:
 
 
 def readable_values(column: pa.ChunkedArray) -> list[Any]:
-    """Like `python_values`, but a 32-bit float has only its own digits: 0.1 rather than 0.10000000149011612."""
+    """Return an Arrow column as Python values, with 32-bit floats shortened: 0.1 instead of 0.10000000149011612."""
     return python_values(column.cast(pa.string()).cast(pa.float64()) if column.type == pa.float32() else column)
 
 
@@ -65,7 +65,7 @@ def exact_text(value: Any) -> str:
 
 
 def _interval_text(months: int, days: int, nanoseconds: int) -> str:
-    """Write an interval in a form that PostgreSQL and DuckDB read: `1 mon 2 days 03:04:05.6`."""
+    """Format an interval as text that both PostgreSQL and DuckDB can parse, such as `1 mon 2 days 03:04:05.6`."""
     seconds, fraction = divmod(abs(nanoseconds), 10**9)
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{fraction:09}".rstrip("0").rstrip(".")
     parts = [f"{count} {unit}{'' if count == 1 else 's'}" for count, unit in ((months, "mon"), (days, "day")) if count]

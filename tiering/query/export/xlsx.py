@@ -1,7 +1,8 @@
-"""Write a workbook of one sheet. It has no formulas, and a value that Excel would change is written as text.
+"""Write a query result as an Excel workbook with one sheet.
+
+The sheet contains no formulas. A value that Excel would round or alter is written as text.
 
 XlsxWriter is not used, because it rounds a double to 16 digits: 0.30000000000000004 is read back as 0.3.
-
 Sources: ECMA-376 (Office Open XML), part 1, section 18; Microsoft's "Excel specifications and limits".
 """
 
@@ -25,7 +26,7 @@ COLUMNS_MAX = 16_384
 CHARACTERS_MAX = 32_767
 DIGITS_MAX = 15
 BYTES_MAX = 2_000_000_000
-"""A larger sheet needs ZIP64, which Excel does not read in the form that Python writes."""
+"""The maximum size of a sheet's XML. A larger sheet would need ZIP64, and Excel cannot read Python's ZIP64 files."""
 
 _HINT = "Select fewer rows or columns, or write to a .csv or .parquet file."
 _DAY_ZERO = datetime(1899, 12, 30, tzinfo=UTC)
@@ -70,7 +71,7 @@ _PARTS = {
 
 
 def write_workbook(schema: pa.Schema, row_count: int, parts: Iterable[pa.Table], file: IO[bytes], subject: str) -> None:
-    """Write a result with its header. Raises BadArgument if it has more rows, columns or text than a sheet holds."""
+    """Write a query result as an Excel workbook with a header row. Raises BadArgument if it exceeds Excel's limits."""
     for count, limit, noun in ((row_count, ROWS_MAX - 1, "rows"), (len(schema), COLUMNS_MAX, "columns")):
         if count > limit:
             raise BadArgument(
@@ -158,5 +159,5 @@ def _text_cell(text: str, subject: str, column: str, row: int) -> str:
 
 
 def _column_letters(index: int) -> str:
-    """Return a column's letters: A for 0, AA for 26."""
+    """Return the Excel column name for a zero-based index: A for 0, and AA for 26."""
     return (_column_letters(index // 26 - 1) if index >= 26 else "") + chr(ord("A") + index % 26)

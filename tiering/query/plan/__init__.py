@@ -1,4 +1,4 @@
-"""Pure analysis and rewriting of SQL statements."""
+"""Analyse and rewrite the syntax trees of SQL queries. These modules do not access any database."""
 
 from lazy_loader import attach_stub
 

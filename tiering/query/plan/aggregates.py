@@ -27,7 +27,7 @@ _SCALAR_FUNCTIONS = ("+", "-", "*", "/", "//", "%", "||", "round", "abs", "great
 
 @dataclass(frozen=True, slots=True)
 class ColumnAggregate:
-    """An aggregate of a column, or `count(*)`."""
+    """One aggregate call in a query, such as `sum(price)`. `column` is None for `count(*)`."""
 
     function: str
     column: Column | None
@@ -40,13 +40,13 @@ class ColumnAggregate:
 
 @dataclass(frozen=True, slots=True)
 class AggregateSummary:
-    """The grouping columns and the aggregates (`measures`) of a statement that reads a single dataset."""
+    """The GROUP BY columns (`groups`) and the aggregates (`measures`) that PostgreSQL can compute for a query."""
 
     groups: tuple[Column, ...]
     measures: tuple[ColumnAggregate, ...]
 
     def result_column(self, measure: ColumnAggregate) -> Column:
-        """Return the column that holds the aggregate `measure` in a partial result."""
+        """Describe the column in which PostgreSQL returns its partial result for the aggregate `measure`."""
         name = f"tiering measure {self.measures.index(measure)}"
         column = measure.column
         if column is None or measure.function == "count":
@@ -57,14 +57,14 @@ class AggregateSummary:
 
     @property
     def columns(self) -> tuple[Column, ...]:
-        """The columns of a partial result: the grouping columns, followed by the aggregates."""
+        """The columns that PostgreSQL returns when it aggregates: the GROUP BY columns, then the aggregates."""
         return (*self.groups, *map(self.result_column, self.measures))
 
 
 def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) -> AggregateSummary | None:
-    """Return the groups and aggregates of a single-dataset SELECT, or None if it needs the individual rows.
+    """Return the GROUP BY columns and aggregates of a SELECT if PostgreSQL can compute them, or else None.
 
-    The WHERE clause is not examined.
+    The SELECT must read a single dataset. This function does not check the WHERE clause.
     """
     if not _is_simple_select(select):
         return None
@@ -96,9 +96,10 @@ def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) ->
 def combine_partial_aggregates(
     select: Node, summary: AggregateSummary, parts: Node, name_of: Callable[[Node], str]
 ) -> Node:
-    """Return a copy of a SELECT that computes its result from partial aggregates.
+    """Return a copy of a SELECT that combines partial aggregates, for example by summing up partial counts.
 
-    `parts` is a subquery that has already applied the WHERE clause, and returns `summary.columns`.
+    `parts` is a subquery that has already applied the WHERE clause, and returns the partial aggregates in
+    `summary.columns`.
     """
     new_select = deepcopy(select)
     columns = (*summary.groups, *(measure.column for measure in summary.measures if measure.column))
@@ -140,7 +141,10 @@ def _clauses_after_where(select: Node) -> list[object]:
 
 
 def _iter_expressions(part: object, by_name: Mapping[str, Column]) -> Iterator[tuple[Node, ColumnAggregate | None]]:
-    """Yield (expression, its ColumnAggregate or None) for each expression, skipping the aggregates' arguments."""
+    """Yield each expression in part of a syntax tree, paired with its ColumnAggregate if it is an aggregate call.
+
+    Other expressions are paired with None. The arguments of aggregates are skipped.
+    """
     argument_ids: set[int] = set()
     for node in walk_tree(part):
         if "class" in node and id(node) not in argument_ids:

@@ -1,6 +1,7 @@
-"""Find the constructs of a statement to which DuckDB gives another result than PostgreSQL. Nothing is rewritten.
+"""Find SQL constructs that give a different result in DuckDB than in PostgreSQL, so that a query can warn of them.
 
-docs/reference/queries.md lists them. ordering.py has those of collations and NULLs, and times.py those of dates.
+An example is `7 / 2`, which is 3.5 in DuckDB. The statement is not changed. docs/reference/queries.md lists the
+differences. Sort order is checked in ordering.py, and dates are checked in times.py.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ LETTER_CASE = "`upper` and `lower` map each character to one other in DuckDB: ß
 SUBSTRING_PATTERN = "`substring` treats a pattern as a position in DuckDB. Write `regexp_extract(text, pattern)`."
 
 _SPECIAL_CASING = {"upper": "[ßŉǰ\u0390\u03b0\u0587\u1e96-\u1e9a\u1f50-\u1ffc\ufb00-\ufb17]", "lower": "[İΣ]"}
-"""Characters whose other case is longer or depends on their position. Source: Unicode's SpecialCasing.txt."""
+"""Characters whose upper or lower case form is longer, or depends on the position in a word, such as ß.
+
+Source: Unicode's SpecialCasing.txt.
+"""
 
 # The tree has one node for `float` and `real`, and none for a length, so the statement's words decide.
 _QUOTES_AND_COMMENTS = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
@@ -54,16 +58,18 @@ _KEEP_INFINITY = ("+", "-", "*", "round", "abs", "sum", "avg")
 
 @dataclass(frozen=True, slots=True)
 class DialectDifference:
-    """A warning that DuckDB's result may differ from PostgreSQL's, with the conditions under which it applies.
+    """A warning that DuckDB's result may differ from PostgreSQL's, with the conditions under which it is shown.
 
     Attributes:
-        characters: if set, a regular expression that some text in `columns` must match; in any column if it is empty.
-        needs_infinity: the result must have an infinity or NaN.
-        padded_output: if set, the index of a result column, and a length that one of its texts must be below.
-        needs_null: one of `columns` must have a NULL.
-        collation: if set, it must sort the texts of `columns` and the `constants` otherwise than by code point.
-        is_in_both_engines: `--engine postgres` is no remedy.
-        is_refused: the statement fails instead of getting the warning.
+        characters: If set, warn only if this regex matches a value in `columns`, or in any column if `columns` is
+            empty.
+        needs_infinity: Whether to warn only if the result contains infinity or NaN.
+        padded_output: If set, a result column's index and a length. Warn only if that column has a shorter value.
+        needs_null: Whether to warn only if one of `columns` contains NULL.
+        collation: If set, warn only if this collation sorts the values of `columns` and `constants` differently from
+            DuckDB.
+        is_in_both_engines: Whether the difference also occurs with `--engine postgres`.
+        is_refused: Whether to raise an error instead of warning.
     """
 
     warning: str
@@ -92,7 +98,10 @@ def find_differences(select: Node, text: str, columns: Iterable[Column]) -> list
 
 
 def find_padded_outputs(outputs: Sequence[ResultField], columns: Sequence[Column]) -> Iterator[DialectDifference]:
-    """Yield a difference for each result column of the type `char(n)` whose position is known."""
+    """Yield a warning for each `char(n)` result column, because DuckDB omits the trailing spaces.
+
+    Columns whose position in the result is unknown are skipped.
+    """
     for index, output in enumerate(takewhile(lambda output: output is not UNKNOWN, outputs)):
         for column in columns:
             length = re.fullmatch(r"character\((\d+)\)", column.pg_type)
@@ -122,7 +131,7 @@ class _DialectChecker:
         self._has_outer_join = any(part.get("join_type", "INNER") != "INNER" for part in walk_tree(select))
 
     def check_expression(self, node: Node, ancestors: Sequence[Node]) -> Iterator[str]:
-        """Yield the dialect warnings for an expression that apply regardless of the data."""
+        """Yield warnings if DuckDB evaluates an expression differently from PostgreSQL, whatever the data is."""
         if node["class"] == "CAST" and node["cast_type"]["id"] in _CAST_WORDS:
             pattern, warning = _CAST_WORDS[node["cast_type"]["id"]]
             if self._has_words(pattern):
@@ -134,7 +143,10 @@ class _DialectChecker:
             yield from self._check_call(node)
 
     def check_data(self, node: Node, ancestors: Sequence[Node]) -> Iterator[DialectDifference]:
-        """Yield an expression's dialect differences that matter only for unusual data, such as a zero divisor."""
+        """Yield warnings if DuckDB and PostgreSQL disagree on an expression only for unusual data.
+
+        An example is a division by zero.
+        """
         name = function_name(node)
         arguments = node.get("children", [])
         if name in _SPECIAL_CASING:

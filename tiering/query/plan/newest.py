@@ -1,7 +1,8 @@
-"""Recognise the SELECTs that need only a dataset's newest rows: `max(time)`, and `ORDER BY time DESC LIMIT n`.
+"""Recognise SELECTs that need only a dataset's newest rows: `max(time)`, and `ORDER BY time DESC LIMIT n`.
 
-If n rows from some time on pass the WHERE, no earlier row can be among the newest n. cutoffs.py counts those rows
-before the statement runs, so the WHERE must give the same result twice. Anything not listed here means "read all".
+If n rows after some time satisfy the WHERE clause, older rows need not be fetched. cutoffs.py counts those rows before
+the statement runs, so the WHERE clause must be deterministic. For any SQL that this module does not recognise, all rows
+are fetched.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ _SCALAR_FUNCTIONS = (
     "starts_with", "contains", "date_trunc", "date_part", "timezone", "strftime", "epoch", "to_timestamp",
 )  # fmt: skip
 UNNESTING_FUNCTIONS = ("unnest", "unlist", "generate_subscripts", "regexp_split_to_table")
-"""Set-returning functions. In a select list, they can produce no output for an input row."""
+"""DuckDB's set-returning functions. With one of these in the select list, an input row may produce no output row."""
 
 
 @dataclass(frozen=True, slots=True)
 class NewestRows:
-    """States that a query needs only the newest `count` rows of `times`, which is a SELECT of the time column."""
+    """Records that one SELECT in a query needs only its `count` newest matching rows.
+
+    `times` is the syntax tree of a SELECT that returns the time of each matching row.
+    """
 
     times: Node
     count: int
@@ -33,9 +37,10 @@ class NewestRows:
 
 @dataclass(frozen=True, slots=True)
 class NewestNeed:
-    """Describes which of a dataset's newest rows a statement needs.
+    """Describes how many of a dataset's newest rows a statement needs, so that older rows need not be fetched.
 
-    If the statement also reads the dataset in other ways, it needs all rows from `others_begin` onwards too.
+    `parts` has an entry for each SELECT such as `ORDER BY time DESC LIMIT n`. If the statement also reads the dataset
+    in other ways, it additionally needs all rows from the time `others_begin` onwards.
     """
 
     parts: tuple[NewestRows, ...]
@@ -48,11 +53,11 @@ def find_newest_need(
     """Find the parts of a statement that need only a dataset's newest rows. Return None if there are none.
 
     Args:
-        statement: the whole SELECT.
-        uses: all its mentions of the dataset.
-        begins: for each of them, the earliest time that its filters let pass.
-        time: the time column.
-        text_columns: the columns that hold PostgreSQL's text of another type.
+        statement: The syntax tree of the whole SELECT.
+        uses: Every reference to the dataset in the statement.
+        begins: For each reference, the earliest time that its filters accept.
+        time: The name of the time column.
+        text_columns: The columns of non-text types whose values DuckDB receives as text.
     """
     counts = [_count_newest_rows(use, time, text_columns) for use in uses]
     if not any(counts):
@@ -89,7 +94,7 @@ def _count_newest_rows(use: TableUse, time: str, text_columns: Collection[str]) 
 
 
 def _selects_maximum(select: Node, use: TableUse, time: str) -> bool:
-    """Return whether a SELECT uses its rows only in `max(time)`."""
+    """Return whether the only use that a SELECT makes of the table's rows is to compute `max(time)`."""
     expressions = _list_expressions([select["select_list"], select["modifiers"]])
     maximums = [node for node in expressions if _is_maximum(node, use, time)]
     inner_ids = set(map(id, walk_tree(maximums)))
@@ -128,7 +133,7 @@ def _read_limit(select: Node, use: TableUse, time: str) -> int:
 
 
 def _is_plain_star(star: Node, use: TableUse) -> bool:
-    """Return whether a `*` selects the table's columns unchanged, so that nothing can pose as the time column."""
+    """Return whether a `*` in a select list returns the table's columns as they are, without REPLACE or RENAME."""
     has_clauses = any(star[clause] for clause in ("alias", "columns", "replace_list", "rename_list"))
     return not has_clauses and star["relation_name"].lower() in ("", use.alias)
 
@@ -148,7 +153,10 @@ def _resolve_sort_key(key: Node, items: Sequence[Node]) -> list[Node]:
 
 
 def _is_repeatable(condition: Node, use: TableUse, time: str, text_columns: Collection[str]) -> bool:
-    """Return whether a count of the rows that match a condition stays reliable when the statement runs later."""
+    """Return whether a WHERE condition can be evaluated in advance, to count the rows that the query will match.
+
+    For example, a condition that calls `random()` cannot.
+    """
     comparisons = list(split_comparison(condition))
     if condition["type"] != "COMPARE_BETWEEN":
         for operand, operator, values in comparisons:
@@ -171,9 +179,10 @@ def _is_repeatable(condition: Node, use: TableUse, time: str, text_columns: Coll
 
 
 def _is_clock(value: Node, use: TableUse) -> bool:
-    """Return whether an expression is constant or follows the current time, and therefore never decreases.
+    """Return whether an expression is a constant or is based on the current time, so that it never decreases.
 
-    `current_date` could be a column name, so it qualifies only if it is already the value of one of `use.filters`.
+    `current_date` could also be a column name, so it is accepted only if one of `use.filters` already uses it as a
+    value.
     """
     if any(column_filter.values[0] is value for column_filter in use.filters):
         return True

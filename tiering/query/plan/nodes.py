@@ -17,9 +17,12 @@ _NAMED_TYPES = ("UNBOUND", "USER", "INTERVAL", "LIST")
 
 @dataclass(frozen=True, slots=True)
 class TextOrigin:
-    """Marks an expression whose values are the text form of a PostgreSQL type.
+    """Describes a SQL expression that DuckDB sees as text, but that has another type in PostgreSQL, such as an enum.
 
-    The values come from `columns`, given as (dataset, column) pairs, or from `constants`.
+    Attributes:
+        type: The PostgreSQL type.
+        columns: The (dataset, column) pairs that the expression's values can come from.
+        constants: The constants that the expression's values can come from.
     """
 
     type: TextType
@@ -28,17 +31,18 @@ class TextOrigin:
 
     @property
     def names(self) -> list[str]:
-        """The columns' names without their datasets."""
+        """The sorted names of the columns that the values come from, without the dataset names."""
         return sorted({name for _, name in self.columns})
 
 
 @dataclass(frozen=True, slots=True)
 class ResultField:
-    """A column of a table or of a result.
+    """A column of a table or of a SELECT's result, as tracked while a statement is rewritten.
 
     Attributes:
-        node: an expression for it in the SELECT that has it.
-        is_merged: JOIN … USING has merged it into the left table's column, so only its qualified name finds it.
+        node: An expression that refers to the column within its SELECT.
+        is_merged: Whether `JOIN … USING` has merged the column with a column of the left table. Only its qualified name
+            then refers to it.
     """
 
     name: str
@@ -49,7 +53,7 @@ class ResultField:
 
 
 UNKNOWN = ResultField("")
-"""Stands for any number of columns, such as those of a table function."""
+"""A placeholder for result columns whose names and number are unknown, such as those of a table function."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +66,7 @@ class NameScope:
     outer: NameScope | None = None
 
     def find(self, path: Sequence[str]) -> ResultField | None:
-        """Resolve a column reference."""
+        """Return the column that a name such as `["orders", "id"]` refers to in this or an enclosing query, or None."""
         name = path[-1].lower()
         table = path[-2].lower() if len(path) > 1 else None
         for candidate in (*self.fields, *self.aliases):
@@ -72,28 +76,28 @@ class NameScope:
 
 
 def call(name: str, *children: Node) -> Node:
-    """Build a function call."""
+    """Build the syntax tree node for a call of the SQL function `name`."""
     order = {"type": "ORDER_MODIFIER", "orders": []}
     return _expression("FUNCTION", "FUNCTION", function_name=name, children=list(children), order_bys=order)
 
 
 def cast(child: Node, kind: str) -> Node:
-    """Build a cast to a type without parameters."""
+    """Build the syntax tree node that casts `child` to a SQL type without parameters, such as BIGINT."""
     return _expression("CAST", "OPERATOR_CAST", child=child, cast_type={"id": kind}, try_cast=False)
 
 
 def text(value: str) -> Node:
-    """Build a string constant."""
+    """Build the syntax tree node for a SQL string constant."""
     return _constant("VARCHAR", value)
 
 
 def column(*path: str) -> Node:
-    """Build a column reference."""
+    """Build the syntax tree node for a column reference, such as `orders.id`."""
     return _expression("COLUMN_REF", "COLUMN_REF", column_names=[part for part in path if part])
 
 
 def integer(value: int) -> Node:
-    """Build an integer constant."""
+    """Build the syntax tree node for a SQL integer constant."""
     return _constant("INTEGER", value)
 
 
@@ -102,7 +106,7 @@ def _constant(kind: str, value: object) -> Node:
 
 
 def positional_items(fields: Sequence[ResultField]) -> list[Node]:
-    """Build the select list that leaves a query's result unchanged in `select_from`."""
+    """Build a select list for `select_from` that returns each column of a subquery under its original name."""
     return [column(f"tiering_{index}") | {"alias": output.name} for index, output in enumerate(fields)]
 
 
@@ -181,7 +185,7 @@ def _literals_by_double(statement: str) -> dict[float, set[Decimal]]:
 
 
 def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
-    """Return the text of a constant that PostgreSQL would read as a value of a type; None for other expressions."""
+    """Return a SQL constant as text that PostgreSQL can parse as the type `kind`, or None if it is no such constant."""
     is_numeric = kind.family is ComparisonFamily.NUMERIC
     if node.get("class") == "CAST":
         is_same_type = is_plain_numeric(node, statement) if is_numeric else node["cast_type"]["id"] in _NAMED_TYPES

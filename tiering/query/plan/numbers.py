@@ -1,7 +1,7 @@
-"""Estimate which numeric types an expression can have in PostgreSQL.
+"""Estimate which numeric types a SQL expression can have in PostgreSQL, to warn about integer division and the like.
 
-Scopes are ignored: a name has the types of every column and alias that is called so. What is not understood can have
-any type, so a mistake causes a needless warning, not a missing one.
+Name scopes are ignored, so a name may have the type of any column or alias with that name. An unrecognised expression
+may have any type. An imprecise estimate therefore causes an unnecessary warning, never a missing one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tiering.query.plan.syntax import Node, walk_tree
 
 
 class NumberType(IntEnum):
-    """A PostgreSQL type, ranked so that arithmetic yields the highest-ranked type of its operands."""
+    """The PostgreSQL number types, ordered so that arithmetic on two types yields the greater one."""
 
     INTEGER = 1
     BIGINT = 2
@@ -72,12 +72,12 @@ class StatementTypes:
                 self._aliases[node["alias"].lower()].append(node)
 
     def columns_of(self, node: Node) -> Sequence[Column]:
-        """Return the table columns that an expression may refer to; empty if it could be an alias or is no column."""
+        """Return the table columns that an expression may refer to. The result is empty for aliases and non-columns."""
         name = node.get("column_names", [""])[-1].lower()
         return () if self._aliases[name] else self._columns[name]
 
     def of(self, node: Node) -> set[NumberType]:
-        """Return the types that an expression can have."""
+        """Return the PostgreSQL number types that a SQL expression may have."""
         if id(node) in self._types_by_node:
             return self._types_by_node[id(node)]
         types = self._of_expression(node)

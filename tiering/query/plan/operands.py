@@ -1,6 +1,7 @@
-"""Rewrite SQL operands whose PostgreSQL type is stored as text, so that DuckDB treats them as that type.
+"""Rewrite the operands in a query that DuckDB receives as text, so that they behave like their PostgreSQL types.
 
-Operands are wrapped in macro calls. The required macros are collected here and defined in query/macros.py.
+Examples are enums, intervals and arrays. Each operand is wrapped in a call of a DuckDB macro. This module collects the
+macros that are needed, and query/macros.py defines them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from tiering.query.plan.text_types import ComparisonFamily
 
 
 class MacroPurpose(StrEnum):
-    """What a macro converts a stored text to: a typed value, or a key for sorting, comparing or grouping."""
+    """The kind of result that a DuckDB macro makes from text: a typed value, or a key to sort, compare or group by."""
 
     VALUE = "value"  # its value in a DuckDB type
     ORDER = "order"  # a key that sorts as the value does
@@ -26,7 +27,10 @@ class MacroPurpose(StrEnum):
 
 @dataclass(slots=True)
 class Macro:
-    """A DuckDB macro that the rewritten query calls. `origin` lists every constant that is passed to it."""
+    """A DuckDB macro that converts text so that it behaves like a PostgreSQL type, such as an enum.
+
+    `origin` has the type, and every column and constant that the query passes to the macro.
+    """
 
     name: str
     purpose: MacroPurpose
@@ -34,7 +38,7 @@ class Macro:
 
 
 def column_error(origin: TextOrigin, problem: str, hint: str = "") -> BadQuery:
-    """Make the error for an operation on a column that cannot give PostgreSQL's answer."""
+    """Build the BadQuery error for a column that DuckDB cannot process as PostgreSQL would, suggesting a cast."""
     name = origin.names[0]
     name = name if name.isidentifier() else '"' + name.replace('"', '""') + '"'
     cast = {
@@ -47,15 +51,19 @@ def column_error(origin: TextOrigin, problem: str, hint: str = "") -> BadQuery:
 
 @dataclass(slots=True)
 class OperandRewriter:
-    """Wraps a statement's text-stored operands in macro calls, in place, and collects the macros needed."""
+    """Wraps operands that DuckDB receives as text, such as enums, in macro calls that restore PostgreSQL's behaviour.
+
+    The syntax tree is changed in place. `macros` collects the macros that must be defined before the query runs.
+    """
 
     statement: str
     macros: dict[tuple[MacroPurpose, TextOrigin], Macro] = field(default_factory=dict)
 
     def require_macro(self, purpose: MacroPurpose, origin: TextOrigin) -> str:
-        """Register a macro for this purpose and origin if necessary, and return its name.
+        """Return the name of the DuckDB macro that converts the values in `origin`, and register it if it is new.
 
-        Equal expressions get the same macro, so that they still match in GROUP BY.
+        Identical expressions get the same macro, so that an expression in the select list still matches its copy in
+        GROUP BY.
         """
         if origin.type.family is ComparisonFamily.NATIVE and purpose is not MacroPurpose.GROUPING:
             purpose = MacroPurpose.VALUE
@@ -72,22 +80,22 @@ class OperandRewriter:
         return macro.name
 
     def convert(self, node: Node, origin: TextOrigin | None) -> None:
-        """Wrap a text-stored operand in a conversion to the equivalent DuckDB type, if such a type exists."""
+        """Wrap an operand that DuckDB receives as text in a conversion to the matching DuckDB type, if there is one."""
         if origin and origin.type.has_value:
             nodes.wrap_in_call(node, self.require_macro(MacroPurpose.VALUE, origin))
 
     def note_grouping(self, origin: TextOrigin | None) -> None:
-        """Request a GROUPING macro for an operand that is grouped or joined on, if equal values can differ as text."""
+        """Arrange for equal values with different text, such as 1.0 and 1.00, to match in a GROUP BY or a join."""
         if origin and not origin.type.has_one_spelling:
             self.require_macro(MacroPurpose.GROUPING, origin)
 
     def make_comparable(
         self, operands: Sequence[Node], origins: Sequence[TextOrigin | None], purpose: MacroPurpose
     ) -> None:
-        """Make operands compare with each other as in PostgreSQL.
+        """Rewrite the operands of a comparison in place, so that DuckDB compares them as PostgreSQL would.
 
         Raises:
-            BadQuery: that is not possible.
+            BadQuery: DuckDB cannot reproduce PostgreSQL's comparison for these types.
         """
         is_equality = purpose is MacroPurpose.EQUALITY
         for origin in origins:
@@ -107,7 +115,11 @@ class OperandRewriter:
             self.convert(operand, origin)
 
     def unify_alternatives(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
-        """Give the alternatives of CASE, COALESCE or UNION one type. Return their origin if they remain text."""
+        """Rewrite the branches of a CASE, COALESCE or UNION in place, so that they have the same type.
+
+        If all branches are text that represents the same PostgreSQL type, return their combined TextOrigin. Otherwise
+        convert them to DuckDB types and return None.
+        """
         if shared_origin := self.common_origin(operands, origins):
             return shared_origin
         for operand, origin in zip(operands, origins, strict=True):
@@ -115,9 +127,9 @@ class OperandRewriter:
         return None
 
     def common_origin(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
-        """Return the merged origin of operands that are all text-stored values or constants of one type, else None.
+        """Return a combined TextOrigin if all operands are constants or text of the same PostgreSQL type, or else None.
 
-        On success, the constants are replaced in place by their text.
+        On success, each constant is replaced in place by a string constant.
         """
         text_origins = [origin for origin in origins if origin]
         if len({origin.type for origin in text_origins}) != 1:

@@ -1,4 +1,4 @@
-"""Find the places where DuckDB orders NULLs or compares text differently from PostgreSQL.
+"""Find the places in a query where DuckDB orders NULLs or compares text differently from PostgreSQL.
 
 Nearly every ORDER BY could differ, so most of these differences apply only if the fetched rows bring them out.
 """
@@ -28,7 +28,7 @@ TEXT_EQUALITY = "DuckDB compares {} byte by byte, but its collation, {}, treats 
 ASCII_CASE = "DuckDB changes the case of letters such as É. With the collation {}, PostgreSQL leaves them unchanged."
 
 DEFAULT_COLLATION = ""
-"""The key under which the database's default collation is stored in mappings by column name."""
+"""The key for the database's default collation in a mapping from column names to collations."""
 
 _EQUALITIES = re.compile(r"COMPARE_((NOT)?EQUAL|(NOT_)?IN|(NOT_)?DISTINCT_FROM)")
 _ORDER_FUNCTIONS = re.compile(r"min|max|greatest|least|median|mode|quantile_disc|(list|array)_(sort|min|max)")
@@ -40,7 +40,7 @@ _CASED_LETTERS = "[\u00c0-\u024f\u0370-\u058f\u1e00-\u1fff]"
 
 @dataclass(frozen=True, slots=True)
 class Collation:
-    """A collation of PostgreSQL. `name` is valid after COLLATE, and `locale` is for messages."""
+    """A PostgreSQL collation. `name` can be used in a COLLATE clause, and `locale` is shown in warnings."""
 
     name: str
     locale: str
@@ -79,7 +79,10 @@ def find_order_differences(
 
 
 def _list_sort_keys(select: Node) -> Iterator[tuple[Node, list[Node]]]:
-    """Yield each item of an ORDER BY, also of windows and aggregates, with the expressions that it stands for."""
+    """Yield each ORDER BY item of a statement, together with the expressions that the item refers to.
+
+    This includes the ORDER BY clauses of window functions and aggregates.
+    """
     for node in walk_tree(select):
         for order in (*node.get("arg_orders", ()), *node.get("order_bys", {}).get("orders", ())):
             yield order, [order["expression"]]
@@ -151,5 +154,5 @@ def _check_case(
 
 
 def _list_collations(names: frozenset[str], collations: Mapping[str, Sequence[Collation]]) -> list[Collation]:
-    """List the collations of these columns. Text that comes from no column has the database's collation."""
+    """List the collations of the columns `names`, or the database's default collation if `names` is empty."""
     return [collation for name in sorted(names) or [DEFAULT_COLLATION] for collation in collations[name]]

@@ -12,7 +12,7 @@ from tiering.policy.spans import merge_ranges, overlaps_any
 
 @dataclass(frozen=True, slots=True)
 class PartitionRange:
-    """A partition and its bounds."""
+    """The name of a PostgreSQL partition, and the time range `[begin, end)` that it covers."""
 
     name: str
     begin: datetime
@@ -26,12 +26,13 @@ class PartitionChoice:
     Each partition is in exactly one list.
 
     Attributes:
-        late: partitions that the owner recreated, or that returned without some rows. They may hide older versions.
-        hot: partitions that hold the only copy of their rows.
-        moved: attached in the hot snapshot, but moved in the ledger's, which is later. They are read as sealed ones.
-        sealed: partitions that are being moved. They hide any copy of their rows in another tier.
-        departed_until: the end of the last sealed or moved range. No row after it can hide another.
-        attached_begins: the start of each partition in `hot` and `moved`.
+        late: Partitions of the hot table for a time range that has been or is being moved, for example because the
+            application recreated them. Their rows replace any moved versions.
+        hot: Partitions that hold the only copy of their rows.
+        moved: Partitions that were moved just after the hot database's snapshot was taken. They are read like `sealed`.
+        sealed: Read-only partitions that are being moved. Their rows replace any copies in another tier.
+        departed_until: The end of the latest time range that has been or is being moved. Later rows have only one copy.
+        attached_begins: The start time of each partition in `hot` and `moved`.
     """
 
     late: list[str]
@@ -50,7 +51,11 @@ def choose_partitions(
     *,
     is_owners_table: bool,
 ) -> PartitionChoice:
-    """Classify the partitions of the hot snapshot. `may_match` says whether a range can have rows of the query."""
+    """Classify a hot table's partitions by whether their rows may also exist in the warm or cold tier.
+
+    `attached` are the table's current partitions, and `sealed` are the partitions that are being moved. `may_match`
+    returns whether a time range can contain rows that the query needs.
+    """
     moved_ranges = merge_ranges((unit.begin, unit.end) for unit in moved_units)
     sealed_ranges = merge_ranges((partition.begin, partition.end) for partition in sealed)
     departed_ranges = merge_ranges([*moved_ranges, *sealed_ranges])

@@ -1,4 +1,4 @@
-"""Find the table names of a statement, and point them at the views that hold the fetched rows."""
+"""Find the table names in a SQL statement, and replace them with the DuckDB views that hold the fetched rows."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def is_describe(select: Node) -> bool:
 
 
 def find_table_references(part: Any, cte_names: frozenset[str] = frozenset()) -> Iterator[Node]:
-    """Yield the references to tables, without those to a CTE that is in scope."""
+    """Yield the table references in a syntax tree, except for names that refer to a CTE."""
     if isinstance(part, list):
         for child in part:
             yield from find_table_references(child, cte_names)
@@ -53,12 +53,12 @@ def find_table_references(part: Any, cte_names: frozenset[str] = frozenset()) ->
 
 
 def redirect_references(select: Node, targets: Sequence[tuple[Node, str]]) -> None:
-    """Rewrite each table reference to read its view, keeping the original name as an alias.
+    """Rewrite each table reference in a SELECT to read a DuckDB view, keeping the original name as an alias.
 
-    A CTE with the same name cannot hide the view.
+    `targets` pairs each reference with its view's name. A CTE with the same name does not shadow the view.
 
     Raises:
-        BadQuery: only the schema tells the columns of two tables apart.
+        BadQuery: Two tables have the same name in different schemas, and need aliases to be told apart.
     """
     for reference, view in targets:
         schema = reference["schema_name"].lower()

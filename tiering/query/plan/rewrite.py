@@ -1,9 +1,12 @@
-"""Rewrite a SELECT so that the types that are stored as text compare and compute as in PostgreSQL.
+"""Rewrite a SELECT so that DuckDB handles types such as enums, intervals and arrays as PostgreSQL does.
 
-Such a column stays text wherever it is only passed on, so a result has PostgreSQL's own spelling of each value. The
-rewrite follows it through aliases, subqueries and CTEs, and converts it where it is used: `ORDER BY x` becomes
-`ORDER BY order(x)`, `max(x)` becomes `arg_max(x, order(x))`, and `sum(x)` becomes `sum(value(x))`. These functions are
-macros, which macros.py defines once the rows are fetched. See docs/decisions/0046-text-types-in-queries.md.
+DuckDB receives these types as text. A column that is only selected stays text, so the result shows each value as
+PostgreSQL prints it. The rewrite tracks such columns through aliases, subqueries and CTEs, and converts them where they
+are compared or computed with. For example, `ORDER BY x` becomes `ORDER BY order(x)`, and `sum(x)` becomes
+`sum(value(x))`.
+
+`order` and `value` stand for macros, which macros.py defines once the rows are fetched. See
+docs/decisions/0046-text-types-in-queries.md.
 """
 
 from __future__ import annotations
@@ -29,9 +32,9 @@ _TEXT_FUNCTIONS = re.compile(
     r"!?~~.*|.*like_escape|regexp_.*|json.*|->>|to_json|concat(_ws)?|string_agg|md5|hash|typeof|count|replace|left|right"
     r"|substr(ing)?|[lr]?trim|split_part|string_split|starts_with|ends_with|strpos|position|approx_count_distinct"
 )
-"""Functions that receive a text-stored value unconverted.
+"""Matches the SQL functions whose arguments can stay text, even if they have another type in PostgreSQL.
 
-PostgreSQL either applies them to the value's text too, or does not define them for these types.
+PostgreSQL either applies these functions to the value's text too, or does not define them for such types.
 """
 _TEXT_OR_LIST_FUNCTIONS = ("||", "length", "len", "contains")
 _CASELESS_FUNCTIONS = re.compile(r"regexp_.*|(not_)?like_escape|replace|split_part|strpos|position|translate")
@@ -43,13 +46,14 @@ INTERVAL_OF_PARTS = "tiering_interval"
 
 @dataclass(slots=True)
 class StatementRewriter:
-    """Walks a statement's syntax tree and rewrites, in place, the uses of columns that are stored as text.
+    """Rewrites a SELECT so that columns that DuckDB receives as text, such as enums, behave as in PostgreSQL.
 
-    The expression visitors return a TextOrigin if the expression still yields stored text, and otherwise None.
+    The syntax tree is changed in place. Each method that visits an expression returns a TextOrigin if the expression's
+    value is still such text, and otherwise None.
 
     Attributes:
-        name_of: returns the name that DuckDB gives an expression in the select list.
-        unconverted: the columns that one of DuckDB's own constructs, such as SUMMARIZE, uses as text.
+        name_of: Returns the column name that DuckDB gives to an expression in the select list.
+        unconverted: The columns that remain text because a DuckDB construct such as SUMMARIZE cannot be rewritten.
     """
 
     operands: OperandRewriter
@@ -57,7 +61,10 @@ class StatementRewriter:
     unconverted: set[str] = field(default_factory=set)
 
     def rewrite(self, select: Node, datasets: Mapping[str, Sequence[ResultField]]) -> list[ResultField]:
-        """Rewrite a statement and return its result's columns. Raises BadQuery if an operation cannot be exact."""
+        """Rewrite a SELECT in place so that it follows PostgreSQL's type rules, and return its result columns.
+
+        Raises BadQuery if DuckDB cannot reproduce PostgreSQL's result for an operation.
+        """
         qualified_names = {f"{VIEW_SCHEMA}.{name}": fields for name, fields in datasets.items()}
         return self._visit_query(select, NameScope({**datasets, **qualified_names}))
 
@@ -92,9 +99,9 @@ class StatementRewriter:
         return outputs
 
     def _aggregate_keys(self, modifiers: Sequence[Node]) -> None:
-        """Wrap rewritten ORDER BY keys in `any_value`.
+        """Wrap the ORDER BY keys that were rewritten to macro calls in `any_value(…)`.
 
-        After GROUP BY ALL, DuckDB can sort only by outputs and aggregates.
+        This is needed with GROUP BY ALL, after which DuckDB can sort only by result columns and aggregates.
         """
         macros = {macro.name for macro in self.operands.macros.values()}
         for key in (order["expression"] for modifier in modifiers for order in modifier.get("orders", ())):
@@ -144,7 +151,10 @@ class StatementRewriter:
                 yield replace(column, name=new_names[name]) if name in new_names else column
 
     def _visit_modifiers(self, modifiers: Sequence[Node], outputs: Sequence[ResultField], scope: NameScope) -> None:
-        """Rewrite ORDER BY and DISTINCT ON, whose items may name an output or give its position."""
+        """Rewrite the ORDER BY and DISTINCT ON clauses of a SELECT, so that they compare values as PostgreSQL does.
+
+        An item may be an expression, or the name or position of a result column.
+        """
         for modifier in modifiers:
             orders = modifier.get("orders", [])
             if orders and orders[0]["expression"]["class"] == "STAR" and any(output.origin for output in outputs):
@@ -191,7 +201,7 @@ class StatementRewriter:
         return [column if column is UNKNOWN else ResultField(column.name, column.origin) for column in outputs]
 
     def _unify_sides(self, node: Node, left: Sequence[ResultField], right: Sequence[ResultField]) -> list[ResultField]:
-        """Give the columns of both sides of a set operation the same types."""
+        """Give the columns on both sides of a UNION, INTERSECT or EXCEPT matching types, and return the columns."""
         _require_known_positions([*left, *right], [*left, *right])
         sides = [(left, nodes.positional_items(left)), (right, nodes.positional_items(right))]
         partners: list[list[tuple[ResultField, Node]]] = []
@@ -215,7 +225,7 @@ class StatementRewriter:
         return outputs
 
     def _convert_outputs(self, query: Node, fields: Sequence[ResultField]) -> list[ResultField]:
-        """Convert a query's text-stored output columns to DuckDB types where possible, and return the new columns."""
+        """Convert a subquery's result columns from text to DuckDB types where possible, and return them."""
         items = nodes.positional_items(fields)
         for column, item in zip(fields, items, strict=True):
             self.operands.convert(item, column.origin)
@@ -231,7 +241,7 @@ class StatementRewriter:
             nodes.select_from(query, items)
 
     def _visit_from(self, node: Node, outer: NameScope) -> list[ResultField]:
-        """Return the columns of a FROM clause."""
+        """Rewrite the subqueries and joins of a FROM clause, and return the columns that the clause provides."""
         fields: Sequence[ResultField] = [UNKNOWN]
         match node["type"]:
             case "EMPTY":
@@ -336,7 +346,7 @@ class StatementRewriter:
         return None
 
     def _convert_subtree(self, part: Any, scope: NameScope) -> None:
-        """Rewrite the expressions in a part of the tree, and give each its DuckDB type."""
+        """Rewrite the expressions in part of a syntax tree to convert values stored as text to DuckDB types."""
         if isinstance(part, dict) and "class" in part:
             self.operands.convert(part, self._visit_expression(part, scope))
         elif isinstance(part, list):
@@ -423,7 +433,7 @@ class StatementRewriter:
         return None
 
     def _visit_clauses(self, node: Node, name: str, scope: NameScope) -> None:
-        """Rewrite FILTER, ORDER BY and OVER of a function."""
+        """Rewrite the FILTER, ORDER BY and OVER clauses of a function call to follow PostgreSQL's type rules."""
         self._convert_subtree(
             [node.get(key) for key in ("filter", "filter_expr", "start_expr", "end_expr", "offset_expr")], scope
         )
@@ -443,9 +453,9 @@ class StatementRewriter:
                 self._visit_comparison([order["expression"]], MacroPurpose.ORDER, scope)
 
     def _visit_arguments(self, function: str, arguments: Sequence[Node], scope: NameScope) -> list[TextOrigin]:
-        """Convert a function's text-stored arguments to DuckDB types, unless the function takes text.
+        """Convert a function's arguments that are stored as text to DuckDB types, unless the function expects text.
 
-        Return the origins of all text-stored arguments.
+        Return a TextOrigin for each argument that is stored as text.
         """
         origins = []
         for argument in arguments:
@@ -478,7 +488,10 @@ def _macro_purpose(comparison: str) -> MacroPurpose:
 
 
 def _field_at(fields: Sequence[ResultField], number: int) -> ResultField:
-    """Return a column by its position, from 1. Raises BadQuery if it may be stored text but cannot be identified."""
+    """Return the column at the 1-based position `number`, as in `ORDER BY 2`.
+
+    Raises BadQuery if the positions are unknown and one of the columns may need a conversion from text.
+    """
     _require_known_positions(fields[:number], fields)
     return fields[number - 1] if 0 < number <= len(fields) else UNKNOWN
 
@@ -490,7 +503,7 @@ def _require_known_positions(leading_fields: Sequence[ResultField], fields: Sequ
 
 
 def _find_field(fields: Sequence[ResultField], name: str) -> ResultField | None:
-    """Return a column by its name. An alias takes precedence."""
+    """Return the column called `name`, ignoring case, or None. A column with that alias is preferred."""
     matches = [column for column in fields if column.name.lower() == name.lower() and not column.is_merged]
     return next((column for column in matches if column.node.get("alias")), matches[0] if matches else None)
 

@@ -1,7 +1,7 @@
-"""Analyse a query's syntax tree for the datasets, columns and filters that can be pushed down.
+"""Analyse a query's syntax tree to find the datasets and columns that it uses, and the filters to push down.
 
-The tree comes from DuckDB's `json_serialize_sql`. The analysis only narrows what is fetched, and DuckDB still evaluates
-the whole query, so any construct that is not understood safely means "fetch everything".
+The tree comes from DuckDB's `json_serialize_sql`. This analysis only reduces how much is fetched, and DuckDB still
+evaluates the whole query. If a construct is not recognised, it is therefore safe to fetch everything.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _TABLE_READERS = ("query_table", "histogram", "histogram_values")
 
 VIEW_CATALOG = "temp"
 VIEW_SCHEMA = "main"
-"""Where DuckDB keeps the views of the fetched rows."""
+"""The DuckDB schema that contains the views of the fetched rows."""
 
 _DATA_FUNCTIONS = (
     "unnest", "range", "generate_series", "repeat", "repeat_row", "json_each", "json_tree", "summary", "histogram",
@@ -57,12 +57,13 @@ class BadQuery(PermanentError):
 
 @dataclass(frozen=True, slots=True)
 class ColumnFilter:
-    """A condition `column operator value` that every result row satisfies. The values are constant expressions.
+    """A condition of the form `column operator constant` that every result row satisfies.
 
-    Several values mean IN, and the operator is then `=`.
+    An IN list is represented by the operator `=` with several values.
 
-    If `days_after` is not 0, the condition applies to a date derived from the column, such as `ts::date`. The column's
-    time then lies between `days_before` days before the start of that date and `days_after` days after it.
+    A nonzero `days_after` means that the condition is on a date derived from the column, such as `ts::date`. The
+    column's value can then be up to `days_before` days before the start of that date, or up to `days_after` days after
+    it.
     """
 
     column: str
@@ -74,12 +75,12 @@ class ColumnFilter:
 
 @dataclass(frozen=True, slots=True)
 class TableUse:
-    """One reference to a dataset in a statement, with the conditions that apply to that reference.
+    """One reference to a dataset in a SQL statement, with the conditions that apply to that reference.
 
     Attributes:
-        select: the SELECT that reads the table, alone or in ordinary joins; None if nothing can be pushed down.
-        conditions: the conditions that a row of the table must pass to affect that SELECT.
-        merged_names: the names that a JOIN … USING may give to another table's column.
+        select: The SELECT whose FROM clause contains the reference, or None if no filter can be pushed down.
+        conditions: The WHERE and ON conditions that a row must satisfy to affect that SELECT.
+        merged_names: The column names that may refer to another table because of a `JOIN … USING`.
     """
 
     table: Node
@@ -91,12 +92,12 @@ class TableUse:
 
     @property
     def alias(self) -> str:
-        """The name that qualifies its columns."""
+        """The table's alias in the statement, or its name if it has no alias, in lower case."""
         return str(self.table["alias"] or self.table["table_name"]).lower()
 
     @property
     def names(self) -> list[str]:
-        """The columns' names in the statement."""
+        """The names of the table's columns in the statement, in lower case and with any aliases applied."""
         aliases = self.table["column_name_alias"]
         return [name.lower() for name in (*aliases, *self.columns[len(aliases) :])]
 
@@ -122,10 +123,10 @@ class DatasetNeed:
 
 
 def require_select(tree: Node) -> Node:
-    """Return the single SELECT of a parsed text.
+    """Return the SELECT node from DuckDB's parse result for a SQL text.
 
     Raises:
-        BadQuery: a syntax error, another kind of statement, or not exactly one statement.
+        BadQuery: The text has a syntax error, or is not exactly one SELECT.
     """
     hint = f"Write exactly one SELECT statement; queries are read-only. {ONLY_DATA}"
     if tree.get("error"):
@@ -143,9 +144,10 @@ def require_select(tree: Node) -> Node:
 
 
 def require_data_only(select: Node) -> None:
-    """Raise BadQuery if a SELECT calls a table function that could reach beyond the data, such as files or secrets.
+    """Raise BadQuery if a SELECT calls a table function that is not allowed, such as one that reads files or secrets.
 
-    DuckDB's own lockdown is not enough: it leaves the spill files and the names of keys readable.
+    Disabling external access in DuckDB is not enough, because its temporary files and the names of its secrets stay
+    readable.
     """
     for node in walk_tree(select):
         if node.get("type") == "TABLE_FUNCTION":
@@ -187,12 +189,12 @@ def count_filters(select: Node) -> int:
 
 
 def is_view_reference(table: Node) -> bool:
-    """Return whether DuckDB looks for a table's name among the views of the fetched rows."""
+    """Return whether a table reference has no schema, or has the DuckDB schema that holds the views of fetched rows."""
     return {table["catalog_name"].lower(), table["schema_name"].lower()} <= {"", VIEW_CATALOG, VIEW_SCHEMA}
 
 
 def _defined_names(select: Node, columns_of: Mapping[str, Sequence[str]]) -> set[str]:
-    """Return the names of all columns and aliases."""
+    """Return the names of all dataset columns and of all aliases in a statement, in lower case."""
     aliases = [node.get(key) for node in walk_tree(select) for key in ("alias", "aliases", "column_name_alias")]
     return set(_iter_strings([aliases, *map(list, columns_of.values())]))
 
@@ -219,7 +221,10 @@ def _needs_all_columns(select: Node, references: Sequence[Node], columns: Sequen
 
 
 def _list_unused_stars(select: Node) -> list[Node]:
-    """List each `*` of `EXISTS (SELECT * …)`, unless a clause such as DISTINCT or EXCEPT may compare its columns."""
+    """List the `*` items of an `EXISTS (SELECT * …)` subquery, for which no columns need to be fetched.
+
+    Return an empty list if a clause such as DISTINCT or EXCEPT could make the columns matter.
+    """
     if select["type"] != "SELECT_NODE" or select["modifiers"] or select["group_expressions"]:
         return []
     if select["aggregate_handling"] != "STANDARD_HANDLING":
@@ -278,7 +283,10 @@ def _conjuncts(condition: Node) -> Iterator[Node]:
 
 
 def split_comparison(condition: Node) -> Iterator[tuple[Node, str, tuple[Node, ...]]]:
-    """Yield each `operand, operator, values` that follows from a comparison, a BETWEEN or an IN."""
+    """Yield the (operand, operator, values) conditions that a comparison, BETWEEN or IN expression implies.
+
+    For example, `a BETWEEN 1 AND 2` yields `a >= 1` and `a <= 2`, and `a < b` yields `a < b` and `b > a`.
+    """
     kind = condition.get("type")
     if kind in _OPERATORS:
         yield condition["left"], _OPERATORS[kind], (condition["right"],)

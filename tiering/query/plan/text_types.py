@@ -1,4 +1,7 @@
-"""Classify the PostgreSQL types that the lake stores as text, and provide DuckDB SQL to convert their text."""
+"""Classify the PostgreSQL types that Tiering stores as text in Parquet files, such as enums and intervals.
+
+For each type, this module says how its values are compared, and provides DuckDB SQL that converts the text.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,11 @@ from enum import Enum, auto
 from tiering.lifecycle.plan import DECIMAL_DIGITS_MAX
 
 WIDE_DIGITS = 19
-"""The precision from which DuckDB computes with 128 bits. Results of narrower operands overflow at 18 digits."""
+"""The smallest DECIMAL precision for which DuckDB uses 128 bits. Smaller decimals overflow at 18 digits."""
 
 
 class ComparisonFamily(Enum):
-    """How the values of a type are compared."""
+    """The method by which a query compares the values of a PostgreSQL type that DuckDB receives as text."""
 
     NUMERIC = auto()  # as a DECIMAL that is sized from the data; by rank if there is none
     NATIVE = auto()  # as a DuckDB type that compares exactly like it
@@ -29,12 +32,13 @@ class ComparisonFamily(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TextType:
-    """A type that is stored as text.
+    """A PostgreSQL type whose values are stored as text in Parquet files, such as an enum or an interval.
 
     Attributes:
-        name: as PostgreSQL writes it in a cast, without a length or precision. A domain has its base type's name.
-        conversion: a DuckDB expression for the value of the text `x`; empty if there is none, and for NUMERIC.
-        is_number: whether a spreadsheet should get its values as numbers.
+        name: The type's name for use in a cast, without a length or precision. For a domain, this is the base type.
+        conversion: A DuckDB expression that converts the text `x` to a typed value. It is empty if DuckDB has no
+            matching type, and for NUMERIC.
+        is_number: Whether the values are exported to spreadsheets as numbers.
     """
 
     name: str
@@ -44,19 +48,19 @@ class TextType:
 
     @property
     def has_value(self) -> bool:
-        """Whether a DuckDB type can hold its values."""
+        """Whether this PostgreSQL type can be converted to a DuckDB type."""
         return bool(self.conversion) or self.family is ComparisonFamily.NUMERIC
 
     @property
     def has_one_spelling(self) -> bool:
-        """Whether two values are equal only if their texts are."""
+        """Whether equal values of this type always have the same text, unlike the numerics 1.0 and 1.00."""
         return self.family in (ComparisonFamily.ENUM, ComparisonFamily.ONE_SPELLING, ComparisonFamily.JSON_PART)
 
 
 JSON_PART = TextType("jsonb", ComparisonFamily.JSON_PART)
 
 _TEXT = ("text", "varchar", "name", "json", "xml")
-"""PostgreSQL compares these as text, or not at all."""
+"""The PostgreSQL types that need no conversion, because PostgreSQL compares them as text or cannot compare them."""
 _NUMBERS = {"int2": "INTEGER", "oid": "BIGINT"} | {name: name.upper() for name in ("int4", "int8", "float4", "float8")}
 _CASTS = _NUMBERS | {name: name.upper() for name in ("bool", "uuid", "date", "time", "timestamp", "timestamptz")}
 _CONVERSIONS = {
@@ -78,7 +82,10 @@ _ELEMENTS = r"""CASE WHEN regexp_matches(x, '^(\[|\{\{)') THEN error(refusal) EL
 
 
 def classify_type(name: str, short_name: str, is_enum: bool, element: str | None) -> TextType | None:
-    """Describe a type by its entry in `pg_type`, and that of an array's elements. Return None if it is plain text."""
+    """Return how a query should compare and convert a PostgreSQL type, or None if the type is plain text.
+
+    The arguments come from the catalog `pg_type`. For an array, `element` is the name of the element type.
+    """
     if is_enum:
         return TextType(name, ComparisonFamily.ENUM)
     if element:
@@ -95,14 +102,17 @@ def classify_type(name: str, short_name: str, is_enum: bool, element: str | None
 
 DIGITS = r"""CASE WHEN regexp_full_match(x, '-?\d+(\.\d+)?')
     THEN [length(ltrim(split_part(x, '.', 1), '-0')), length(split_part(x, '.', 2))] END"""
-"""The number of digits before and after the point of the numeric `x`; NULL for NaN and infinity."""
+"""A DuckDB expression that counts the digits before and after the decimal point in the text `x`.
+
+The expression is NULL for NaN and infinity.
+"""
 
 
 def decimal_conversion(digits: Collection[list[int] | None]) -> tuple[str, bool]:
-    """Return SQL that converts the text `x` to a wide enough DECIMAL, and whether every value fits.
+    """Return SQL that converts the text `x` to a DECIMAL that is wide enough for a column, and whether all values fit.
 
-    `digits` holds the results of DIGITS for the values. If some values do not fit, the conversion fails only when it
-    reaches one of them, so a query that filters them out succeeds.
+    `digits` has, for each value, the number of digits before and after the decimal point. If a value does not fit, the
+    SQL fails only when it reaches that value, so a query that filters the value out succeeds.
     """
     fitting_pairs = [pair for pair in digits if pair and sum(pair) <= DECIMAL_DIGITS_MAX]
     whole_digits = max((pair[0] for pair in fitting_pairs), default=0)

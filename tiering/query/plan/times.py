@@ -53,11 +53,11 @@ _TYPES_WITH_TIMES = re.compile(r"timestamp.*\[\]|date\[\]|(date|ts|tstz)(multi)?
 
 
 class InexactTimes(BadQuery):
-    """DuckDB would read a statement's dates or times wrongly, and the caller needs an exact answer."""
+    """Raised if DuckDB would interpret a statement's dates or times unlike PostgreSQL, and a warning is not enough."""
 
 
 def find_style_differences(select: Node, values: StatementValues, times: TimeSettings) -> Iterator[DialectDifference]:
-    """Yield a difference for each place where PostgreSQL would apply a setting that DuckDB does not."""
+    """Yield a warning for each place in a SELECT where DuckDB parses or prints dates unlike PostgreSQL."""
     for node in list_expressions(select):
         operands = values.unite(list_operands(node))
         target = CAST_TRAITS.get(node.get("cast_type", {}).get("id", ""), Trait.NONE)
@@ -91,7 +91,10 @@ def find_zone_differences(select: Node, values: StatementValues, time_zone: str)
 
 
 def may_depend_on_zone(select: Node, values: StatementValues) -> bool:
-    """Return whether a statement reads the local time, or converts between an instant and a date, a time or a text."""
+    """Return whether a statement's result may depend on the session's time zone.
+
+    This is the case if it reads the local time, or converts a `timestamptz` to or from a date, a timestamp or text.
+    """
     return any(_needs_zone(node, values) for node in list_expressions(select))
 
 

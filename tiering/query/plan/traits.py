@@ -1,7 +1,8 @@
-"""Estimate what the values of an expression can be: text, times or NULL, and from which columns they come.
+"""Estimate whether a SQL expression can be text, a time or NULL, and which columns it is computed from.
 
-ordering.py and times.py use this to decide which warnings a statement needs. Scopes are ignored: a name has the traits
-of every column and alias that is called so. That can cause a needless warning, but not a missing one.
+ordering.py and times.py use this to decide whether to warn that DuckDB may differ from PostgreSQL. Name scopes are
+ignored, so a name has the properties of every column and alias with that name. That can cause an unnecessary warning,
+but never a missing one.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ class Trait(Flag):
     NONE = 0
     TEXT = auto()
     INSTANT = auto()
-    """A `timestamptz`."""
+    """The value may be a PostgreSQL `timestamptz`."""
     WALL_CLOCK = auto()
-    """A `date` or a `timestamp`."""
+    """The value may be a `date` or a `timestamp` without a time zone."""
     LITERAL = auto()
-    """A quoted constant, which takes the type that its context needs."""
+    """The value may be a quoted constant, whose SQL type depends on where it is used."""
     WITHOUT_OFFSET = auto()
-    """A literal such as '2024-03-01 08:00'."""
+    """The value may be a date or time literal without a UTC offset, such as '2024-03-01 08:00'."""
     YEAR_NOT_FIRST = auto()
-    """A literal such as '05/03/24'."""
+    """The value may be a date literal that does not start with a four-digit year, such as '05/03/24'."""
     ABBREVIATED_ZONE = auto()
-    """A literal such as '2024-03-01 08:00:00 CST'."""
+    """The value may be a time literal with an abbreviated time zone, such as '2024-03-01 08:00:00 CST'."""
     COMPUTED = auto()
-    """The value is not one that is stored in a column."""
+    """The value may be computed, rather than read directly from a column."""
     NEW_NULL = auto()
     """The value can be NULL even if none of its input columns is NULL."""
 
@@ -75,7 +76,7 @@ PICKING_FUNCTIONS = re.compile(
     r"(arg_?)?(min|max)|(min|max)_by|greatest|least|nullif|first|last|(first|last|nth|any)_value|lag|lead|mode"
     r"|row|list|list_value|array_agg|unnest|median|quantile_disc"
 )
-"""The functions that return some of their arguments unchanged."""
+"""Matches the SQL functions that return one or more of their input values unchanged, such as `max` and `lag`."""
 _DATE_ARITHMETIC = ("+", "-", "date_trunc", "time_bucket")
 _NEVER_NULL = re.compile(r"count(_star)?|row_number|(dense_)?rank|ntile|now")
 _NULL_ONLY_FOR_NULL = re.compile(
@@ -85,12 +86,12 @@ _NULL_ONLY_FOR_NULL = re.compile(
 _SOURCE_TYPES = ("BASE_TABLE", "SUBQUERY", "TABLE_FUNCTION")
 _PADDED_SIDES = {"LEFT": ("right",), "RIGHT": ("left",), "OUTER": ("left", "right"), "FULL": ("left", "right")}
 _DIGITS_FORMAT = re.compile(r"(%[YmdHMS]|[-: ])*")
-"""A format of `strftime` whose results every collation sorts alike."""
+"""Matches `strftime` formats that produce only digits and separators, which sort the same in every collation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Values:
-    """The traits of an expression, and the tables' columns from which it is computed."""
+    """The possible properties of a SQL expression's values, such as text or nullable, and their source columns."""
 
     traits: Trait = Trait.NONE
     columns: frozenset[Column] = frozenset()
@@ -100,7 +101,7 @@ class Values:
 
 
 class StatementValues:
-    """Infers the traits and source columns of the expressions in one statement.
+    """Infers whether each expression in a statement can be text, a time or NULL, and which columns it uses.
 
     `text_names` lists additional columns that DuckDB compares as text.
     """
@@ -133,14 +134,14 @@ class StatementValues:
                 self._aliases[name.lower()].append(item)
 
     def unite(self, nodes: Iterable[Node]) -> Values:
-        """Return the union of the traits and source columns of several expressions."""
+        """Return the combined properties (such as text or nullable) and source columns of several SQL expressions."""
         values = Values()
         for node in nodes:
             values |= self.of(node)
         return values
 
     def of(self, node: Node) -> Values:
-        """Return an expression's possible traits and its source columns."""
+        """Return a SQL expression's possible properties, such as text or nullable, and its source columns."""
         if id(node) not in self._by_node:
             self._by_node[id(node)] = self._of_expression(node)
         return self._by_node[id(node)]
@@ -208,11 +209,11 @@ class StatementValues:
 
 @dataclass(frozen=True, slots=True)
 class _Padding:
-    """Describes which tables of a statement can be padded with NULLs by an outer join or a ROLLUP.
+    """Describes which tables of a statement can get all-NULL rows from an outer join or a ROLLUP.
 
     Attributes:
-        complete_tables: the aliases of the tables that get no such rows.
-        pads_subqueries: a subquery or a CTE gets such rows, so even its counts can be NULL.
+        complete_tables: The aliases of the tables that never get such rows.
+        pads_subqueries: Whether a subquery or a CTE can get such rows, in which case even its counts can be NULL.
     """
 
     complete_tables: set[str]
@@ -248,7 +249,7 @@ def list_expressions(select: Node) -> list[Node]:
 
 
 def list_operands(node: Node) -> list[Node]:
-    """List the expressions that a node compares, computes with or chooses from."""
+    """List the operands of a SQL expression, such as a function's arguments or the result branches of a CASE."""
     if node["class"] == "CASE":
         return [*(check["then_expr"] for check in node["case_checks"]), node["else_expr"]]
     if node["class"] == "SUBQUERY":
@@ -261,7 +262,7 @@ def list_operands(node: Node) -> list[Node]:
 
 
 def list_select_lists(query: Node) -> list[Sequence[Node]]:
-    """List the select list of a query, or those of all sides of a set operation."""
+    """Return the select lists of a query: one for a plain SELECT, or one per branch of a UNION, INTERSECT or EXCEPT."""
     select_lists = []
     pending = [query]
     while pending:
@@ -285,12 +286,12 @@ def _first_outputs(subquery: Node) -> list[Node]:
 
 
 def function_name(node: Node) -> str:
-    """Return the name of a call in lower case; empty for any other node."""
+    """Return the lower-case function name of a syntax tree node, or "" if the node is not a function call."""
     return str(node.get("function_name", "")).lower()
 
 
 def string_value(node: Node) -> str:
-    """Return the text of a string constant; empty for any other node."""
+    """Return the value of a syntax tree node that is a string constant, or "" for any other node."""
     is_string = node.get("class") == "CONSTANT" and node["value"]["type"]["id"] == "VARCHAR"
     return str(node["value"]["value"]) if is_string else ""
 

@@ -1,1 +1,1 @@
-"""Let PostgreSQL itself run a statement on the rows of all tiers. Start with `api.py`."""
+"""Run a query over all tiers in PostgreSQL instead of DuckDB (`--engine postgres`). Start with `api.py`."""

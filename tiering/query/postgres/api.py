@@ -1,7 +1,7 @@
 """Run a SELECT over all tiers in the hot PostgreSQL database, read-only and in one snapshot.
 
 binding.py asks PostgreSQL which columns and rows the statement needs, and loading.py copies them into temporary tables.
-live_views.py avoids the copy if the lake service can supply the cold rows.
+If PostgreSQL can read the cold rows from S3 through Tiering's views, live_views.py uses those views and copies nothing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bind a statement to empty temporary tables, and learn from PostgreSQL which columns and rows they need."""
+"""Find out which columns and rows a statement needs, by letting PostgreSQL plan it against empty temporary tables."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class TableNeed:
 
 @dataclass(frozen=True, slots=True)
 class BoundStatement:
-    """A statement that can run once its tables are loaded."""
+    """A statement that PostgreSQL has validated: its result columns, the temporary tables to fill, and any warnings."""
 
     columns: Sequence[ResultColumn]
     needs: Sequence[TableNeed]
@@ -72,7 +72,7 @@ def define_tables(
 
 
 def _describe_dropped_table(stores: Stores, session: QuerySession, dataset: Dataset) -> list[TempColumn]:
-    """Return a dropped table's last columns."""
+    """Return the columns that a table had when it was dropped, so that its moved rows can still be queried."""
     names = [column.name for column in read_layout(stores, dataset).live if column.name not in dataset.inherited]
     by_name = {column.name: column for column in describe_columns(session.connection, sealed_parent(dataset.name))}
     # A column is gone from our table too if its type was dropped.
@@ -130,14 +130,20 @@ def _keep_used_columns(session: QuerySession, table: TempTable) -> TempTable:
 
 
 def _list_filter_columns(table: TempTable) -> list[str]:
-    """List the columns that every store compares as PostgreSQL does, with the time first."""
+    """List the columns whose filters can safely be applied in every tier, with the time column first.
+
+    These are the time column, and the columns whose values are equal only if their bytes are equal.
+    """
     time = table.dataset.time_column
     names = [column.name for column in table.columns if column.name == time or column.is_bytewise]
     return sorted(names, key=lambda name: name != time)
 
 
 def _list_time_operands(session: QuerySession, table: TempTable) -> list[str]:
-    """Return SQL for the lowest and highest time column value that could equal the filter value `element`."""
+    """Return SQL expressions for the lowest and highest value of the time column that could equal a filter's value.
+
+    The expressions call the filter's value `element`. They allow for the session's time zone.
+    """
     pg_type = next(column.pg_type for column in table.columns if column.name == table.dataset.time_column)
     if session.times.is_utc or not time_axis(table.dataset).is_native:
         return ["element"]

@@ -1,4 +1,7 @@
-"""Run a statement on the live views of datasets with `cold_rows: read`, so that nothing has to be copied."""
+"""Run a query on the `live.<dataset>` views, which avoids copying rows into temporary tables.
+
+This works for datasets with the policy setting `cold_rows: read`, whose views include the rows on S3.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,11 @@ log = logging.getLogger(__name__)
 def query_live_views(
     stores: Stores, datasets: Sequence[Dataset], statement: str, options: QueryOptions
 ) -> pa.Table | None:
-    """Run a statement on the `live` views, or return None if temporary tables must be used. Raises BadQuery."""
+    """Run a statement on the `live.<dataset>` views, which combine the rows of all tiers in PostgreSQL.
+
+    Return None if the views are unsuitable, so that the caller must use temporary tables. Raises BadQuery if the
+    statement is invalid.
+    """
     if not any(dataset.cold_rows is ColdRows.READ for dataset in datasets):
         return None
     with open_session(stores.hot, datasets, options.settings.used) as session:
@@ -60,9 +67,10 @@ def query_live_views(
 
 
 def _is_view_suitable(stores: Stores, need: TableNeed, options: QueryOptions) -> bool:
-    """Return whether a dataset's `live` view can be used instead of a temporary table.
+    """Return whether a query can read the view `live.<dataset>`, which combines all tiers, instead of copying rows.
 
-    The view must be up to date and scanned only once. No column may have unknown values, which would need a warning.
+    The view must be up to date, and the query must scan it only once. No column may have unknown values in older rows,
+    because the view could not warn about them.
     """
     dataset = need.table.dataset
     if dataset.cold_rows is not ColdRows.READ or need.is_scanned_repeatedly:

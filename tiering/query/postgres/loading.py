@@ -34,12 +34,12 @@ TEMP_MB_MAX = 1024
 
 @dataclass(frozen=True, slots=True)
 class QueryOptions:
-    """Options for running a query in PostgreSQL.
+    """Options for running a query in PostgreSQL. Most are the same as the arguments of `query.api.query`.
 
-    Most are the same as the arguments of `query.api.query`. `temp_mb_max` limits the size of the temporary tables.
-
-    `user_select` is for a statement that Tiering has built around a user's SQL. It is a SELECT with only that SQL, and
-    decides whether the user is warned of `settings` that differ from the database's.
+    Attributes:
+        temp_mb_max: The maximum total size of the temporary tables, in MB.
+        user_select: If Tiering has embedded a user's SQL in a larger statement, a SELECT with only the user's part. It
+            is used to decide whether to warn that `settings` differ from the database's settings.
     """
 
     now: datetime | None
@@ -63,7 +63,7 @@ class RowSource:
     progress: Progress
 
     def read_chunks(self) -> Iterator[list[pa.RecordBatch]]:
-        """Yield the rows of all tiers, and count the access."""
+        """Yield the dataset's rows from all tiers in chunks, and record the read in the access statistics."""
         tables.add_cold_units(self.engine, self.stores, self.scan, self.units, self.progress)
         count_access(self.stores, self.scan, self.units.begins)
         return read_chunks(self.engine, self.scan)
@@ -78,7 +78,10 @@ class RowSource:
 
 
 def plan_scan(stores: Stores, need: TableNeed, options: QueryOptions) -> TableScan:
-    """Return the scan that supplies a temporary table's rows. Raises NotReconciled if rows might be missing."""
+    """Plan how to read the rows for one temporary table from all storage tiers.
+
+    Raises NotReconciled if a database or bucket was restored and has not been checked yet, so rows might be missing.
+    """
     dataset = need.table.dataset
     used_names = {column.name for column in need.table.columns}
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name in used_names or c.name in dataset.key)
@@ -104,9 +107,10 @@ def plan_scan(stores: Stores, need: TableNeed, options: QueryOptions) -> TableSc
 def open_source(
     stores: Stores, snapshot: tables.StatementSnapshot, need: TableNeed, options: QueryOptions
 ) -> Iterator[RowSource]:
-    """Fetch a table's hot and warm rows into DuckDB, and yield a RowSource that no longer needs the snapshot.
+    """Fetch a table's hot and warm rows into DuckDB, and yield a RowSource that supplies the rows of all tiers.
 
-    Raises NotFound if the snapshot is outdated.
+    The caller may then close `snapshot`. Raises NotFound if a table was renamed or rewritten after the snapshot was
+    taken.
     """
     scan = plan_scan(stores, need, options)
     with (
@@ -119,7 +123,7 @@ def open_source(
 
 
 def load_tables(sources: Sequence[RowSource], temp_mb_max: int) -> None:
-    """Fill the temporary tables. Raises PermanentError as soon as they exceed the limit."""
+    """Fill a query's temporary tables with rows. Raises PermanentError as soon as they exceed `temp_mb_max` MB."""
 
     def require_within_limit(source: RowSource) -> None:
         if sum(other.need.table.read_size_bytes() for other in sources) > temp_mb_max << 20:

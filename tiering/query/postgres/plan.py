@@ -1,7 +1,8 @@
-"""Derive a statement's row filters from PostgreSQL's EXPLAIN output, so that the statement need not be parsed.
+"""Derive a statement's row filters from PostgreSQL's EXPLAIN output, so that Tiering need not parse the SQL.
 
-An index condition is a conjunction of `column operator value`, and no value is volatile. PostgreSQL still evaluates
-the whole statement, so a condition that is not understood safely means "load everything".
+The filters come from the plan's index conditions, which are AND-ed comparisons of a column with a non-volatile value.
+An unrecognised condition is ignored. That only loads extra rows, because PostgreSQL still evaluates the whole
+statement.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 Bounds = dict[tuple[str, str], tuple[Any, ...]]
-"""(column, operator) → the accepted values of `=`, or the one limit of `>=`, `<=` or `<`."""
+"""Maps (column, operator) to a filter's values: the accepted values for `=`, or otherwise a single limit."""
 
 _TOKEN = re.compile(r"""'[^']*'|"[^"]*"|[()]| AND """)
 _COMPARISON = re.compile(
@@ -23,7 +24,7 @@ _NOT_CONSTANT = re.compile(r"\$\d|InitPlan|SubPlan|statement_timestamp|[a-z_\"]\
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """`column operator ANY (array)`, where `array` is SQL that the server has written."""
+    """A condition from a PostgreSQL plan, in the form `column operator ANY (array)`. `array` is a SQL expression."""
 
     column: str
     operator: str
@@ -32,14 +33,17 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True)
 class PlannedScan:
-    """One scan of a table. It `is_repeated` if a subquery may run it for each outer row."""
+    """One table scan in a PostgreSQL plan, with its index conditions.
+
+    `is_repeated` is true if the scan is in a subquery that may run once for each outer row.
+    """
 
     comparisons: tuple[Comparison, ...]
     is_repeated: bool
 
 
 def find_scans(node: Mapping[str, Any], table: str, is_repeated: bool = False) -> Iterator[PlannedScan]:
-    """Yield a table's scans in the JSON of EXPLAIN."""
+    """Yield every scan of `table` in a plan from PostgreSQL's `EXPLAIN (FORMAT JSON)`."""
     is_repeated = is_repeated or node.get("Parent Relationship") == "SubPlan"
     if node.get("Relation Name") == table:
         yield PlannedScan(tuple(_parse_comparisons(node.get("Index Cond", ""))), is_repeated)
@@ -60,7 +64,10 @@ def _parse_comparisons(condition: str) -> Iterator[Comparison]:
 
 
 def _split_conjunction(condition: str) -> list[str]:
-    """Split `((a) AND (b))`. The server puts every operation in parentheses."""
+    """Split a condition from EXPLAIN, such as `((a) AND (b))`, into `(a)` and `(b)`.
+
+    This relies on PostgreSQL putting every operation in parentheses.
+    """
     conjuncts = []
     depth = 0
     begin = 1
@@ -73,7 +80,7 @@ def _split_conjunction(condition: str) -> list[str]:
 
 
 def narrow_bounds(bounds: Bounds, column: str, operator: str, values: tuple[Any, ...]) -> None:
-    """Add a condition to one scan's `bounds` in place, keeping the tighter bound if one already exists."""
+    """Add the filter `column operator values` to `bounds`, unless `bounds` already has a stricter one."""
     earlier = bounds.get((column, operator), values)
     if operator == "=":
         bounds[column, operator] = min(earlier, values, key=len)
@@ -84,7 +91,7 @@ def narrow_bounds(bounds: Bounds, column: str, operator: str, values: tuple[Any,
 
 
 def enclose_bounds(scans: Sequence[Bounds]) -> Bounds:
-    """Combine the bounds of several scans into bounds that include the rows of all of them."""
+    """Merge the filters of several scans of one table, so that the result keeps every row that any scan needs."""
     enclosing: Bounds = {}
     for column, operator in scans[0]:
         if not all((column, operator) in bounds for bounds in scans):

@@ -1,7 +1,7 @@
-"""A file system through which DuckDB reads the lake with botocore.
+"""An fsspec file system that lets DuckDB read Parquet files from S3 through botocore.
 
-It is used if DuckDB's own S3 client, the extension httpfs, is not installed. It is also used for credentials that
-expire: httpfs keeps the credentials with which a statement began, so a long query would outlive them.
+It is used if DuckDB's own S3 client, the extension httpfs, is not installed. It is also used with temporary
+credentials, because httpfs cannot renew them during a long query.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
         self._stat = cache(objects.stat)
 
     def glob(self, path: str, **_: Any) -> list[str]:
-        """Return the path itself: queries name each file."""
+        """Return `[path]` without expanding wildcards, because queries always list their files explicitly."""
         return [path]
 
     def info(self, path: str, **_: Any) -> dict[str, Any]:
-        """Return an object's size and time."""
+        """Return an S3 object's size and modification time, in the format that fsspec expects."""
         with _as_connection_error(path):
             stat = self._stat(self._objects.key(path))
         return {"name": path, "type": "file", "size": stat.size, "modified": stat.modified_at}

@@ -1,4 +1,4 @@
-"""Ask PostgreSQL which table a name means, what its types are based on, and how it orders their values."""
+"""Look up the tables, column types and collations that a query uses in PostgreSQL, and let PostgreSQL sort values."""
 
 from __future__ import annotations
 
@@ -55,12 +55,13 @@ _COLLATIONS = """
 
 @dataclass(frozen=True, slots=True)
 class CatalogRelation:
-    """A table or view, named as `schema.name` without quotes.
+    """A PostgreSQL table or view that a query refers to.
 
     Attributes:
-        is_stored: it is no view, and neither it nor any of its partitions is a foreign table.
-        relatives: itself, and its ancestors and descendants by partitioning or inheritance.
-        first_column: the first one that the role may read, if there is any.
+        name: The name as `schema.name`, without quotes.
+        is_stored: Whether the rows are stored in this database: it is not a view, and no relative is a foreign table.
+        relatives: The table itself, and its ancestors and descendants by partitioning or inheritance.
+        first_column: The name of the first column, preferring columns that the current role may read.
     """
 
     name: str
@@ -90,7 +91,7 @@ def may_have_rows(database: Postgres, table: str) -> bool:
 
 
 def list_with_descendants(connection: Connection, table: str) -> list[str]:
-    """List a table, and the partitions and inheriting tables that it has in the snapshot."""
+    """List a PostgreSQL table together with all its partitions and all tables that inherit from it."""
     statement = f"""WITH RECURSIVE {_DESCENDANTS.format("to_regclass(%s)::oid")}
                     SELECT nspname || '.' || relname FROM down JOIN pg_class USING (oid)
                     JOIN pg_namespace n ON n.oid = relnamespace"""
@@ -110,7 +111,10 @@ def require_not_replaced(connection: Connection, tables: Sequence[str]) -> None:
 
 
 def text_types(database: Postgres, dataset: Dataset, columns: Sequence[str]) -> dict[str, TextType]:
-    """Describe columns that are stored as text. Domains are resolved, and those over plain text are left out."""
+    """Look up the PostgreSQL types of `columns`, which DuckDB receives as text, and return a TextType for each.
+
+    A domain is treated as its base type. Columns whose base type is plain text are omitted.
+    """
     with database.transaction("describe", dataset.name, read_only=True) as connection:
         rows = fetch(
             connection,
@@ -141,7 +145,7 @@ def read_collations(database: Postgres, names: Mapping[Dataset, Sequence[str]]) 
 
 
 def sorts_by_code_point(database: Postgres, collation: str, texts: Collection[str]) -> bool:
-    """Return whether a collation puts these texts in the order that DuckDB does."""
+    """Return whether a PostgreSQL collation sorts `texts` by Unicode code point, as DuckDB does."""
     ordered_texts = sorted(text for text in texts if "\0" not in text)
     statement = sql.SQL("SELECT x FROM unnest({}::text[]) x ORDER BY x COLLATE {}")
     with database.transaction("compare", "texts", read_only=True) as connection:
@@ -158,10 +162,12 @@ def has_rows_without_time(database: Postgres, dataset: Dataset) -> bool:
 
 
 def group_equal_values(database: Postgres, kind: TextType, texts: Sequence[str]) -> list[list[str]]:
-    """Sort texts as values of a type, and group those that are equal, the shortest first.
+    """Let PostgreSQL sort strings as values of the type `kind`, and group the strings that have equal values.
+
+    For example, the numerics "1.0" and "1.00" form one group. Within a group, the shortest string comes first.
 
     Raises:
-        PermanentError: a text is not a value of the type, or the type has no order.
+        PermanentError: A string is not a valid value of the type, or the type cannot be sorted.
     """
     statement = """SELECT array_agg(x ORDER BY length(x), x COLLATE "C") FROM unnest({texts}::text[]) AS x
                    GROUP BY x::{type} ORDER BY x::{type}"""
@@ -169,7 +175,10 @@ def group_equal_values(database: Postgres, kind: TextType, texts: Sequence[str])
 
 
 def canonical_spellings(database: Postgres, kind: TextType, texts: Sequence[str]) -> dict[str, str]:
-    """Map texts to PostgreSQL's spelling of their values. Raises as `group_equal_values`."""
+    """Map each string to the form in which PostgreSQL prints it after parsing it as the type `kind`.
+
+    Raises PermanentError if a string is not a valid value of the type.
+    """
     return dict(_query_texts(database, "SELECT x, x::{type}::text FROM unnest({texts}::text[]) AS x", kind, texts))
 
 

@@ -1,6 +1,7 @@
-"""Open DuckDB on the lake, offline: its extensions are loaded from installed wheels and never downloaded.
+"""Open and configure DuckDB for querying the Parquet files on S3.
 
-DuckDB only serves queries. Moves use the lossless codecs in `stores/postgres/copy/` and `stores/parquet/`.
+DuckDB's extensions are loaded from installed Python packages, and are never downloaded. DuckDB is used only for
+queries. Moves between tiers use the lossless codecs in `stores/postgres/copy/` and `stores/parquet/`.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ _VERSION_1_SETTINGS = (
     "lambda_syntax = 'ENABLE_SINGLE_ARROW'",
     "read_ahead_depth = 0",
 )
-"""Settings that make DuckDB 2 evaluate `~`, `1 % 0` and `x -> x + 1` as DuckDB 1.5 does, and read no further ahead."""
+"""Settings that make DuckDB 2 behave like DuckDB 1.5 for `~`, `1 % 0`, `x -> x + 1` and file read-ahead."""
 
 SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
 COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
@@ -77,10 +78,10 @@ def duckdb_connection(
     threads: int = 2,
     extensions: Sequence[str] = FILE_EXTENSIONS,
 ) -> duckdb.DuckDBPyConnection:
-    """Open an in-memory DuckDB that can read this bucket's files. The caller closes it.
+    """Open an in-memory DuckDB connection that can read the files in the S3 bucket `objects`. The caller closes it.
 
-    It uses UTC, stores no secret on disk, and spills beyond `memory_limit`. Without a bucket it loads no extension, and
-    `connect_to_lake` can do that later.
+    The connection uses UTC, stores no credentials on disk, and spills to disk beyond `memory_limit`. If `objects` is
+    None, S3 access can be set up later with `connect_to_lake`.
     """
     connection = duckdb.connect(
         config={**OFFLINE_CONFIG, "memory_limit": memory_limit, "threads": threads, "allow_unsigned_extensions": True}
@@ -102,12 +103,12 @@ def duckdb_connection(
 
 
 def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: Bucket, files: Iterable[str]) -> None:
-    """Check that all `files` are in the bucket, and then call `connect_to_lake`.
+    """Check that all `files` are in the bucket `objects`, and then give DuckDB access to that bucket.
 
-    DuckDB would look for a file of any other bucket at AWS.
+    Without the check, DuckDB would request a file in another bucket from AWS.
 
     Raises:
-        NotReconciled: a file is not in the bucket.
+        NotReconciled: A file is not in the bucket.
     """
     if foreign_file := next((file for file in files if not file.startswith(objects.location(""))), None):
         hint = (
@@ -123,12 +124,13 @@ def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: Bucket, fil
 def connect_to_lake(
     connection: duckdb.DuckDBPyConnection, objects: Bucket, extensions: Sequence[str] = FILE_EXTENSIONS
 ) -> None:
-    """Load extensions and give DuckDB the bucket's credentials, once. `FILE_EXTENSIONS` are enough for `read_parquet`.
+    """Give a DuckDB connection access to an S3 bucket, by loading extensions and setting credentials.
 
-    Without a wheel of httpfs for this DuckDB version, or with credentials that expire, botocore reads the files.
+    Calling this again does nothing. The default `extensions` are enough for `read_parquet`. If the httpfs extension is
+    not installed, or the credentials are temporary, DuckDB reads the files through botocore instead.
 
     Raises:
-        SettingsError: the wheel of another extension is missing or does not match DuckDB's version.
+        SettingsError: Another extension is not installed for this version of DuckDB.
     """
     with map_errors("open", "DuckDB"):
         if connection.execute("SELECT getvariable('has_lake')").fetchall()[0][0]:
@@ -210,14 +212,14 @@ def run_select(connection: duckdb.DuckDBPyConnection, statement: str, parameters
 
 
 def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
-    """Return the syntax tree of a text, or the description of its syntax error."""
+    """Parse SQL with DuckDB, and return the syntax tree, or a dict that describes the syntax error."""
     with map_errors("parse", "SQL"):
         ((tree,),) = connection.execute("SELECT json_serialize_sql($1::VARCHAR)", [statement]).fetchall()
     return dict(json.loads(tree))
 
 
 def list_token_starts(statement: str) -> list[bytes]:
-    """List the first byte of each word, constant and operator of a text, without parsing the text."""
+    """List the first byte of each token in a SQL statement, without parsing the statement."""
     encoded = statement.encode()
     return [encoded[offset : offset + 1] for offset, _ in duckdb.tokenize(statement)]
 
@@ -235,13 +237,13 @@ def expression_text(connection: duckdb.DuckDBPyConnection, expression: Mapping[s
 
 
 def select_text(connection: duckdb.DuckDBPyConnection, expressions: Sequence[Mapping[str, Any]]) -> str:
-    """Return a SELECT of expressions, without FROM."""
+    """Return the SQL text `SELECT a, b, …` for the syntax trees of several expressions."""
     select = parse_sql(connection, "SELECT 1")["statements"][0]["node"]
     return query_text(connection, select | {"select_list": expressions})
 
 
 def allow_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
-    """Add files to those that remain readable after `lock_down`."""
+    """Add `files` to the paths that DuckDB may still read after `lock_down` has disabled its file access."""
     with map_errors("allow", "lake files"):
         connection.execute(
             "SET allowed_paths = list_concat(current_setting('allowed_paths'), $1::VARCHAR[])", [list(files)]
@@ -249,20 +251,23 @@ def allow_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> 
 
 
 def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> dict[str, str]:
-    """Return the SHA-256 of small lake files. DuckDB caches them, so a scan then needs no further request."""
+    """Read small Parquet files through DuckDB, and return the SHA-256 of each by file name.
+
+    DuckDB caches the files, so querying them afterwards needs no further S3 request.
+    """
     with map_errors("read", "lake files"):
         contents = connection.execute("SELECT filename, content FROM read_blob($1)", [list(files)]).fetchall()
     return {name: hashlib.sha256(content).hexdigest() for name, content in contents}
 
 
 def hash_object(objects: Bucket, key: str) -> str:
-    """Return the SHA-256 of a small object, read as a query would read it."""
+    """Download a small S3 object through DuckDB, as a query would, and return its SHA-256."""
     with duckdb_connection(objects, threads=1) as connection:
         return hash_files(connection, [objects.location(key)]).get(objects.location(key), "")
 
 
 def lock_down(connection: duckdb.DuckDBPyConnection) -> None:
-    """Permanently block access to files, hosts, extensions and settings. Spilling to disk still works.
+    """Permanently block a DuckDB connection's access to files, hosts, extensions and settings, except for spilling.
 
     Source: https://duckdb.org/docs/stable/operations_manual/securing_duckdb/overview
     """

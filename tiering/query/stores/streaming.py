@@ -25,9 +25,10 @@ _LENGTHS = {
 def stream_result(
     connection: duck.Connection, select: str, parameters: Sequence[object] = (), types: Sequence[str] = ()
 ) -> Iterator[pa.RecordBatch]:
-    """Yield a SELECT's rows in order, in at least one batch. A batch has at most 2 MiB of text before its last row.
+    """Run a SELECT in DuckDB, and yield its rows in order as Arrow batches of about 2 MiB of text at most.
 
-    Giving the columns' `types` saves a statement, but loses their names. Raises as `duck.map_stream_errors`.
+    At least one batch is yielded, even for an empty result. Passing the column `types` saves a statement, but the
+    columns are then named c0, c1 and so on. DuckDB's errors are raised as TieringErrors.
     """
     names = aliases = [f"c{number}" for number in range(len(types))]
     with duck.map_stream_errors("query", "SQL"):

@@ -1,4 +1,4 @@
-"""Stream a dataset's view out of DuckDB, in the form that `write_rows` takes."""
+"""Stream a dataset's rows out of DuckDB in chunks, so that they can be copied into a PostgreSQL temporary table."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """Run a user's statement in a PostgreSQL session where temporary tables replace the tiered tables.
 
-The session is one transaction that never commits. The statement is saved as a view over the temporary tables. These are
-then renamed, so that no function can look them up by name and see only their filtered rows.
+The session is one transaction that never commits. The statement is saved as a view over the temporary tables. The
+tables are then renamed, so that a function cannot find them by name and mistake their filtered rows for all rows.
 
-The rows are read through another connection. If this session holds a lock on a tiered table, the statement must
-therefore have reached that table in some other way, and has seen only its hot rows.
+This session never needs the real tiered tables, because another connection reads them. If the session holds a lock on a
+tiered table, the statement has therefore bypassed the temporary table and missed the moved rows.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ _ONE_SELECT = (
 )
 _FINAL_SEMICOLON = re.compile(r""";\s*(--[^\n'"$]*(\n\s*|\Z))*\Z""")
 _SERVER_ERRORS = ("08", "28", "40", "42501", "53", "55", "57", "58", "XX")
-"""The SQLSTATEs that are not the statement's fault."""
+"""Prefixes of the SQLSTATE codes that indicate a problem with the server or its permissions, not with the SQL."""
 _TYPES_WITHOUT_TIMES = (16, 17, 20, 21, 23, 25, 114, 700, 701, 1043, 1700, 2950, 3802)
-"""The OIDs of the common types whose text is the same under any settings: boolean, bytea, numbers, text and JSON."""
+"""The OIDs of common PostgreSQL types whose text does not depend on the time zone or date style."""
 
 
 class NeedsPrimaryKey(BadQuery):
-    """The statement selects a column that it does not group by, which only a primary key can allow."""
+    """PostgreSQL rejected a column that is missing from GROUP BY. A primary key on the temporary table may fix that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,10 @@ class QuerySession:
         return columns
 
     def may_differ_in_psql(self, statement: str, settings: SqlSettings) -> bool:
-        """Return whether the database's own settings could change a statement's result. Its tables must exist."""
+        """Return whether a statement could give a different result with the database's own time zone and date style.
+
+        The tables that the statement reads must already exist.
+        """
         with _map_statement_errors():
             return may_differ_in_psql(self.connection, _FINAL_SEMICOLON.sub("", statement), settings)
 
@@ -160,7 +163,7 @@ class QuerySession:
         return [value for (value,) in rows]
 
     def run(self, columns: Sequence[ResultColumn], *, reads_live_views: bool = False) -> pa.Table:
-        """Run the bound statement, and return its rows as PostgreSQL's text, with times in UTC. Raises BadQuery."""
+        """Run the statement that `bind` saved, and return all values as text, with times in UTC. Raises BadQuery."""
         schema = pa.schema([(column.name, pa.string()) for column in columns])
         values = [f"c{number}" for number in range(len(columns))]
         if not self.times.prints_like_tiering:
@@ -190,8 +193,9 @@ class QuerySession:
         """Raise an error if the session may have missed rows of any table that it has read.
 
         Raises:
-            BadQuery: it has read a tiered table, or one of its partitions.
-            NotFound: a table was rewritten since the snapshot, to which it appears empty; retry.
+            BadQuery: The session has read a tiered table or one of its partitions directly, and so missed the moved
+                rows.
+            NotFound: A table was rewritten after the snapshot was taken, and so appears empty. The caller should retry.
         """
         locked = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid()"
         by_table = {regclass(dataset.hot_table): dataset for dataset in self.datasets}
@@ -217,22 +221,22 @@ class QuerySession:
             raise errors.NotFound("read", table, "the table was rewritten during the read", RUN_AGAIN_HINT)
 
     def list_used_columns(self, table: str) -> Collection[int]:
-        """Return the numbers of a table's columns that the statement names, with 0 for the table itself."""
+        """Return the numbers of the columns of `table` that the statement uses. The number 0 stands for the table."""
         listing = """SELECT refobjsubid FROM pg_depend JOIN pg_rewrite r ON (r.tableoid, r.oid) = (classid, objid)
                      WHERE ev_class = %s::regclass AND refclassid = 'pg_class'::regclass AND refobjid = %s::regclass"""
         return {number for (number,) in fetch(self.connection, listing, (RESULT_VIEW, regclass(table)))}
 
     def uses_whole_rows(self) -> bool:
-        """Return whether the statement uses a whole row, as in `to_json(t)`. `pg_depend` omits such columns."""
+        """Return whether the statement uses a whole row, as in `to_json(t)`, and so needs all columns."""
         listing = "SELECT ev_action::text ~ ':varattno 0 ' FROM pg_rewrite WHERE ev_class = %s::regclass"
         return bool(fetch_value(self.connection, listing, (RESULT_VIEW,)))
 
     def has_regclass_of(self, name: str) -> bool:
-        """Return whether the statement uses the table `name` as a `regclass`, as in a call or a catalog lookup."""
+        """Return whether the statement casts the table name `name` to `regclass`, for example in a catalog lookup."""
         return self._matches(rf"'[^']*{name}\D[^']*'::regclass")
 
     def may_read_indirectly(self) -> bool:
-        """Return whether the statement has a view, or a function or operator that could run a query."""
+        """Return whether the statement uses a view, function or operator that could read other tables."""
         listing = """SELECT FROM pg_depend JOIN pg_rewrite r ON (r.tableoid, r.oid) = (classid, objid)
                      LEFT JOIN pg_class c ON (c.tableoid, c.oid) = (refclassid, refobjid)
                      WHERE ev_class = %s::regclass AND refobjid <> ev_class
@@ -248,7 +252,10 @@ class QuerySession:
 def open_session(
     database: Postgres, datasets: Sequence[Dataset], times: TimeSettings, snapshot_id: str = ""
 ) -> Iterator[QuerySession]:
-    """Open a session, optionally in an exported snapshot. Its temporary tables end with it."""
+    """Open a PostgreSQL transaction for a user's query, optionally in the exported snapshot `snapshot_id`.
+
+    The transaction's temporary tables are dropped when the `with` block ends.
+    """
     with closing(database.connect("query")) as connection, map_errors("query", "SQL"):
         connection.set_session(isolation_level="REPEATABLE READ")
         if snapshot_id:

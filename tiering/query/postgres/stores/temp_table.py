@@ -22,7 +22,9 @@ INDEX_COLUMNS_MAX = 32
 class TempColumn:
     """A column of a temporary table.
 
-    `collate` is its COLLATE clause, if any. `is_bytewise` means that equal values have equal bytes.
+    Attributes:
+        collate: The column's COLLATE clause, or an empty string.
+        is_bytewise: Whether two values of the column are equal only if their bytes are equal.
     """
 
     name: str
@@ -33,7 +35,7 @@ class TempColumn:
 
 @dataclass(frozen=True, slots=True)
 class TempTable:
-    """A temporary table for the rows of a dataset."""
+    """A PostgreSQL temporary table that stands in for a tiered table during a query, with rows from all tiers."""
 
     connection: Connection
     dataset: Dataset
@@ -53,9 +55,10 @@ class TempTable:
         execute_format(self.connection, "CREATE TABLE {} ({})", self.relation, sql.SQL(", ").join(columns))
 
     def create_as_live_view(self) -> None:
-        """Create a temporary view of `live.<dataset>` instead of the table, with the same name and columns.
+        """Create a temporary view instead of the temporary table, with the same name, columns and collations.
 
-        Collations are kept. `tiering.cold_rows` is cleared, because the role's default may omit cold rows.
+        The view selects from `live.<dataset>`, which combines all tiers. The setting `tiering.cold_rows` is cleared,
+        because the role's default value may omit cold rows.
         """
         values = [sql.Identifier(column.name) + sql.SQL(column.collate) for column in self.columns]
         create = "SET tiering.cold_rows = ''; CREATE VIEW {} AS SELECT {} FROM {}"
@@ -77,12 +80,12 @@ class TempTable:
         return replace(self, columns=kept)
 
     def copy_primary_key(self) -> None:
-        """Add the tiered table's primary key, if it has one."""
+        """Give the temporary table the same primary key as the real table, if that table has one."""
         if key := self._list_indexed_columns("indisprimary AND attnum = ANY (indkey[0:indnkeyatts - 1])"):
             execute_format(self.connection, "ALTER TABLE {} ADD PRIMARY KEY ({})", self.relation, column_list(key))
 
     def copy_indexes(self) -> None:
-        """Index the first column of each of the tiered table's B-trees."""
+        """Index the temporary table on each column that is the first column of a B-tree index of the real table."""
         is_btree = "(SELECT amname FROM pg_class c JOIN pg_am a ON a.oid = relam WHERE c.oid = indexrelid) = 'btree'"
         indexed = self._list_indexed_columns(f"attnum = indkey[0] AND indpred IS NULL AND {is_btree}")
         present = {column.name for column in self.columns}
@@ -125,7 +128,7 @@ def describe_columns(connection: Connection, table: str) -> list[TempColumn]:
 
 
 def resolve_table(connection: Connection, name: str) -> str | None:
-    """Return `schema.name` of the table that a name means on the search path."""
+    """Look up an unqualified table name on PostgreSQL's search path, and return `schema.name`, or None."""
     listing = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                  WHERE c.oid = to_regclass(quote_ident(%s)) AND relkind IN ('r', 'p')"""
     table: str | None = fetch_value(connection, listing, (name,))
