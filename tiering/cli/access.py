@@ -1,4 +1,4 @@
-"""Commands for the Redis cache: `warm`, `preload` and `sessions`."""
+"""Commands for the Redis cache: `warm-cache`, `preload` and `sessions`."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def _predict_keys(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
 
 
 def _show_warming_results(runs: list[WarmingResult], as_json: bool, dry_run: bool) -> None:
-    """Print the runs. The tables show only the top keys of each; JSON has all."""
+    """Print which keys were loaded into the cache for each market. The tables show the top keys, and JSON has all."""
     headers = ["key", "bytes", "probability", "reason", "skipped"]
     tables = []
     for run in runs:

@@ -471,7 +471,7 @@ def restore(
 
 
 def _check_target(to: str) -> None:
-    """Reject a recovery target without a time zone before any store is opened."""
+    """Raise BadParameter if the value of --to is a timestamp without a time zone."""
     try:
         moment = datetime.fromisoformat(to)
     except ValueError:
@@ -481,7 +481,10 @@ def _check_target(to: str) -> None:
 
 
 def _update_catalogue_table(settings: Settings, catalogue: Catalogue) -> None:
-    """Update the catalogue's copy in PostgreSQL. The bucket is authoritative, so a failure is only reported."""
+    """Copy the list of backups from the backup repository to the PostgreSQL table `tiering.backup`.
+
+    The table is only a copy, so a failure is printed instead of raised.
+    """
     from tiering.backup import api
 
     try:
@@ -504,7 +507,7 @@ def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
 
 
 def _entry_tables(entries: list[CatalogueEntry], now: datetime) -> list[output.Table]:
-    """Return a table of the backups and, if they have caveats, a second table with one row per caveat and source."""
+    """Return a table that lists the backups, and a second table of what they do not cover, if there is anything."""
     ids_by_caveat: dict[tuple[str, str], list[str]] = {}
     for entry in entries:
         backup = entry.backup

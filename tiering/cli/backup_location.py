@@ -1,4 +1,4 @@
-"""Commands for the backup location: `backups init` and `backups copy`."""
+"""The commands `tiering backups init` and `copy`, which prepare and copy the bucket or directory for backups."""
 
 from __future__ import annotations
 

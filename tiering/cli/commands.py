@@ -131,7 +131,7 @@ SECTIONS = {
         "preload": "access:preload_app",
     },
 }
-"""Heading in `--help` → command → its module in this package, and its function or group of subcommands."""
+"""The commands, grouped by their heading in `--help`. Each command's name maps to its `module:attribute`."""
 SHOWN_COMMANDS = {name: target for section in SECTIONS.values() for name, target in section.items()}
 OLDER_NAMES = {
     "compose": ("recover-compose", "compose:recover_compose"),
@@ -187,14 +187,17 @@ _ADVICE = {
     ),
     ("version",): "Run `tiering --version`.",
 }
-"""Advice for commands that users know from other programs, where suggesting a similar name would mislead."""
+"""Hints for commands that users may try but that do not exist, such as `tiering start`."""
 NAME_WIDTH = 10
 EXAMPLES = "\n\n\b\nExamples:\n"
 """Separates description and examples in a command's help. The help formatter does not rewrap a paragraph after \\b."""
 
 
 class LazyCommands(Mapping[str, Any]):
-    """The commands by name, each imported and built on access. Older names are found, but not listed."""
+    """A mapping from command names to commands, which imports a command's module only when it is looked up.
+
+    Deprecated names can be looked up, but are skipped in iteration.
+    """
 
     older_names = tuple(OLDER_NAMES)
 
@@ -220,7 +223,10 @@ class LazyCommands(Mapping[str, Any]):
 
 
 def _format_help(command: Any) -> list[str]:
-    """Set a command's summary and examples, and return the examples. A group adds the first of each subcommand."""
+    """Format a command's help from its docstring, and return the example command lines.
+
+    The examples of a command group also include the first example of each subcommand.
+    """
     description, _, block = command.help.partition("\n\nExamples:\n")
     examples = re.split(r"(?<!\\)\n", textwrap.dedent(block)) if block else []
     examples += [_format_help(child)[0] for child in getattr(command, "commands", {}).values()]
@@ -235,11 +241,11 @@ class _RootGroup(TyperGroup):
         self.commands = LazyCommands()  # type: ignore[assignment]
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """List the names without importing the commands, so that completion builds only those that match."""
+        """Return the command names without importing the commands, which keeps shell completion fast."""
         return list(SHOWN_COMMANDS)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Resolve a command name, or fail with advice if it is a command of other programs, such as `start`."""
+        """Look up the command that the user typed. For a common wrong guess, such as `start`, fail with a hint."""
         for names, advice in _ADVICE.items():
             if args[0] in names and not ctx.resilient_parsing:
                 ctx.fail(f"No such command {args[0]!r}. {advice}")
@@ -257,7 +263,7 @@ class _RootGroup(TyperGroup):
         return super().parse_args(ctx, args)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """List the commands by task. A long name indents only the summaries of its own section."""
+        """Write the list of commands for `--help`, grouped into sections. Each section is aligned separately."""
         for heading, names in SECTIONS.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(NAME_WIDTH), self.commands[name].short_help) for name in names])

@@ -103,10 +103,12 @@ def actor() -> str:
 
 
 def parse_unit(stores: Stores, text: str) -> Unit:
-    """Parse a unit name as `explain` prints it: `market_bars/2024-01-05`, optionally with `T08` and `/g2`.
+    """Parse the name of a dataset's time range, such as `orders/2024-01-05`, into a Unit.
+
+    The name may also have an hour and a version number, as in `orders/2024-01-05T08/g2`. The version is ignored.
 
     Raises:
-        BadArgument: the dataset is unknown, the date is invalid, or no unit starts at that date.
+        BadArgument: The dataset is unknown, the date is invalid, or no time range starts at that date.
     """
     parts = text.split("/")
     dataset = stores.policies.dataset(parts[0])
@@ -140,10 +142,10 @@ def parse_unit(stores: Stores, text: str) -> Unit:
 
 
 def parse_time_option(text: str | None, option: str = "--at") -> datetime:
-    """Parse the value of a time option; None means now.
+    """Parse the value of a command-line option such as --at into a datetime. Return the current time for None.
 
     Raises:
-        BadParameter: it is not a timestamp, or has no time zone.
+        BadParameter: The value is not a timestamp, or has no time zone.
     """
     if text is None:
         return datetime.now(UTC)
@@ -154,14 +156,17 @@ def parse_time_option(text: str | None, option: str = "--at") -> datetime:
 
 
 def parse_bound(dataset: Dataset, text: str | None, option: str) -> datetime | None:
-    """Parse a bound of a dataset's time range: a timestamp, or a date as it appears in unit names."""
+    """Parse the value of --from or --to, which is a timestamp or a plain date, into a time for `dataset`.
+
+    A plain date means midnight UTC. If the dataset stores local times, a timestamp is converted to that local time.
+    """
     if text is not None and re.fullmatch(r"\d{4}-\d\d-\d\d", text):
         return parse_time_option(f"{text}T00:00Z", option)
     return None if text is None else on_clock(dataset, parse_time_option(text, option))
 
 
 def is_option_given(context: typer.Context, name: str) -> bool:
-    """Return whether the command line has an option, even with its default value."""
+    """Return whether the user passed the option `name` explicitly, even if its value equals the default."""
     source = context.get_parameter_source(name)
     return source is not None and source.name != "DEFAULT"
 
@@ -172,7 +177,7 @@ def is_interactive() -> bool:
 
 
 def confirm_deletion(question: str, verb: str = "deleted") -> None:
-    """Ask a question, and exit with 1 unless the answer is yes."""
+    """Ask a yes/no question on the terminal, and exit with code 1 unless the answer is yes."""
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         output.exit_on_problems([f"Cancelled; nothing was {verb}."])

@@ -1,4 +1,7 @@
-"""The command behind the services `recover` and `finish-recovery` of infra/compose.yaml."""
+"""The command `recover-compose`, which restores a Docker Compose installation from backups.
+
+The services `recover` and `finish-recovery` in infra/compose.yaml run this command.
+"""
 
 from __future__ import annotations
 

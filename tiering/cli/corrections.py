@@ -1,4 +1,4 @@
-"""The commands `delete` and `update`, which change matching rows, and `discard`, for a dropped table's rows."""
+"""The commands `delete`, `update` and `discard`, which change or remove rows in all storage tiers."""
 
 from __future__ import annotations
 
@@ -259,7 +259,10 @@ def _result_document(result: Deleted, *, dry_run: bool) -> dict[str, object]:
 
 
 def _units_table(verb: str, result: Deleted) -> output.Table:
-    """Tabulate the counts. Of very many units, the first and the last are shown."""
+    """Build a table of how many rows a delete or update affects in each time range.
+
+    If there are many time ranges, those in the middle are summed up in one row.
+    """
     rows: list[tuple[object, ...]] = [(unit.unit, unit.tier, unit.row_count) for unit in result.units]
     if len(rows) > UNITS_SHOWN_MAX:
         half = UNITS_SHOWN_MAX // 2

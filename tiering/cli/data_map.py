@@ -1,4 +1,4 @@
-"""Print the data map of `tiering status`, which shows the tier of each dataset's time ranges."""
+"""Print the timelines in `tiering status` that show which periods of each dataset are in which storage tier."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tiering.stores.opening import open_stores
 
 
 def read_maps() -> list[DatasetMap] | None:
-    """Collect the data map of every dataset. On an error, print the reason and return None."""
+    """Read which time ranges of each dataset are in which tier. On an error, print the reason and return None."""
     try:
         settings = load_settings()
         with (
@@ -32,7 +32,7 @@ def read_maps() -> list[DatasetMap] | None:
 
 
 def to_document(data_map: DatasetMap) -> dict[str, Any]:
-    """Convert a dataset's map for --json."""
+    """Convert the overview of where a dataset's rows are stored to a dict for `tiering status --json`."""
     begin, end = data_map.span or (None, None)
     counts = {"held": int(data_map.is_held.sum()), "quarantined": len(data_map.quarantined), "gaps": len(data_map.gaps)}
     return {
@@ -51,7 +51,7 @@ def to_document(data_map: DatasetMap) -> dict[str, Any]:
 
 
 def print_maps(maps: list[DatasetMap]) -> None:
-    """Print a strip for each dataset that has data, and the legend."""
+    """Print a timeline for each non-empty dataset that shows which periods are in which tier, followed by a legend."""
     length = max(20, min(40, shutil.get_terminal_size().columns - 100))
     tiers = TIERS[::-1]
     rows = []

@@ -1,4 +1,4 @@
-"""`tiering gateway`: keep only a hot window in an application's MongoDB."""
+"""The `tiering gateway` commands, which move old documents out of MongoDB and run a proxy that brings them back."""
 
 from __future__ import annotations
 

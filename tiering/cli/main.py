@@ -1,4 +1,4 @@
-"""Entry point of the `tiering` command. It handles Ctrl-C from the first import on; commands.py does the rest."""
+"""Entry point of the `tiering` command. It sets up Ctrl-C handling, even for imports, and then calls commands.py."""
 
 from __future__ import annotations
 
@@ -72,7 +72,10 @@ def _interruptible() -> Iterator[None]:
 
 
 def _interrupt_again(unraisable: Any) -> None:
-    """Resend a Ctrl-C that was raised in a callback, where Python would print it and continue."""
+    """Handle an unraisable exception. If it is a KeyboardInterrupt, interrupt the main thread again shortly afterwards.
+
+    Python would otherwise print and ignore a Ctrl-C that arrives during a callback such as `__del__`.
+    """
     if issubclass(unraisable.exc_type, KeyboardInterrupt):
         threading.Timer(RETRY_SECONDS, _thread.interrupt_main).start()
     else:
@@ -80,7 +83,10 @@ def _interrupt_again(unraisable: Any) -> None:
 
 
 class _WithoutPandas:
-    """Hides pandas. DuckDB imports it only to test bound parameters for its types, which slows a small query by 20%."""
+    """An import hook that makes `import pandas` fail, so that `tiering query` starts faster.
+
+    DuckDB imports pandas only to check the types of parameters, which slows down a small query by 20%.
+    """
 
     def find_spec(self, name: str, *_: Any) -> None:
         if name == "pandas":
@@ -88,7 +94,7 @@ class _WithoutPandas:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run a command line and exit with its code."""
+    """Run the `tiering` command with `arguments`, or with `sys.argv`, and exit the process with its exit code."""
     command = sys.argv[1] if arguments is None and sys.argv[1:] else ""  # another program's process is not ours to tune
     if command == "query":
         sys.meta_path.insert(0, _WithoutPandas())

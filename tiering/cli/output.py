@@ -29,7 +29,7 @@ PIPE_COLUMNS = 200
 
 
 def exit_code(error: errors.TieringError) -> int:
-    """Return 2 for an error in the arguments or the configuration, and 1 for any other."""
+    """Return the exit code for an error: 2 for invalid arguments or configuration, and 1 for anything else."""
     from tiering.query.plan import BadQuery
 
     is_usage = isinstance(error, errors.SettingsError | errors.PolicyError | errors.BadArgument | BadQuery)
@@ -47,7 +47,7 @@ def prepare_logging() -> None:
 
 
 def emit(document: Any, as_json: bool, *tables: Table) -> None:
-    """Print a command's result: the document with --json, and the tables otherwise."""
+    """Print a command's result on stdout: `document` as JSON if `as_json` is true, and otherwise `tables`."""
     if as_json:
         sys.stdout.write(_as_json(plain(document)))
     elif tables:
@@ -56,7 +56,7 @@ def emit(document: Any, as_json: bool, *tables: Table) -> None:
 
 
 def emit_text(document: Any, as_json: bool, text: str, *, wrap: bool = False) -> None:
-    """Print a command's result: the document with --json, and the text otherwise."""
+    """Print a command's result on stdout: `document` as JSON if `as_json` is true, and otherwise `text`."""
     if as_json:
         emit(document, as_json)
     else:
@@ -64,7 +64,7 @@ def emit_text(document: Any, as_json: bool, text: str, *, wrap: bool = False) ->
 
 
 def record_table(title: str, fields: Mapping[str, Any]) -> Table:
-    """Make a table of one row."""
+    """Build a one-row output table whose column headers are the keys of `fields`."""
     return Table(title, [name.replace("_", " ") for name in fields], [fields.values()])
 
 
@@ -80,7 +80,7 @@ def print_text(text: str, *, wrap: bool = False) -> None:
 
 
 def print_error(error: BaseException, as_json: bool) -> None:
-    """Print an error as one line on stderr, and with --json also as the document on stdout."""
+    """Print an error as one line on stderr. If `as_json` is true, also print it as JSON on stdout."""
     note(" ".join(str(error).split()))
     if as_json:
         # Since the first release, scripts have seen a bad argument as NotFound.
@@ -107,7 +107,7 @@ def note(text: str) -> None:
 
 
 def notes(messages: Iterable[object]) -> None:
-    """Print each message as a note."""
+    """Print each message on stderr."""
     for message in messages:
         note(str(message))
 
@@ -127,9 +127,9 @@ def _terminal_width() -> int:
 
 @contextmanager
 def progress(title: str, total: int | None = None) -> Iterator[Any]:
-    """Show a progress bar on a terminal while the body runs; yield `advance(count, text, total)`.
+    """Show a progress bar on the terminal during the `with` block, and yield a function that updates it.
 
-    `advance(done=…)` sets the position instead of adding to it.
+    `advance(count, text, total)` adds `count` to the bar's position. `advance(done=…)` sets the position instead.
     """
     if not sys.stderr.isatty():
         yield lambda count=1, text="", total=None, done=None: None

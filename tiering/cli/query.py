@@ -1,4 +1,4 @@
-"""`tiering query`: run one SQL statement across all tiers."""
+"""The command `tiering query`, which runs one SQL statement across all storage tiers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ TEMP_HELP = "With `--engine postgres`, create at most this many MB of temporary 
 
 
 class QueryEngine(StrEnum):
-    """The values of --engine."""
+    """The SQL engines that `tiering query --engine` can use."""
 
     DUCKDB = "duckdb"
     POSTGRES = "postgres"
@@ -108,7 +108,11 @@ def query(
 def _run_query(
     stores: Stores, text: str, engine: QueryEngine, memory: str, temp_mb_max: int, spool: ResultSpool | None
 ) -> tuple[pa.Table | ResultSpool, list[str]]:
-    """Return a statement's result and its warnings. Only DuckDB uses the spool."""
+    """Run a SQL query with the chosen engine, and return its result and its warnings.
+
+    If `spool` is given, DuckDB writes the rows to that temporary file. The PostgreSQL engine always returns them in
+    memory.
+    """
     from tiering.query import api
     from tiering.stores.ledger.sql_settings import read_sql_settings
 
@@ -144,7 +148,10 @@ def _run_query(
 
 
 def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:
-    """Check the options of --out before the query runs."""
+    """Return the export format for the options --out, --raw and --bom, or None without --out.
+
+    Raises BadParameter if the options conflict, so that this is noticed before the query runs.
+    """
     from tiering.query import ExportFormat, format_of
 
     if path == STDOUT and as_json:

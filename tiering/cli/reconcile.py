@@ -1,4 +1,7 @@
-"""The command `reconcile`, and its report, with which `recover`, `rebuild` and `failover` end."""
+"""The command `tiering reconcile`, which makes the databases and S3 consistent after a restore.
+
+The commands `recover`, `rebuild` and `failover` use this module to print the same report.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,10 @@ def reconcile(
 
 
 def reconcile_if_routine(stores: Stores, now: datetime, owner: str) -> Reconciled | None:
-    """Reconcile the stores after a harmless failover. The recovery code is imported only when this is called."""
+    """After a harmless database failover, update Tiering's metadata to match the data, as `tiering reconcile` would.
+
+    This wrapper exists so that the recovery code is imported only when it is needed.
+    """
     from tiering.erasure.api import reapply_erasures
     from tiering.recovery import reconcile_after_failover
 
@@ -77,7 +83,10 @@ def reconcile_if_routine(stores: Stores, now: datetime, owner: str) -> Reconcile
 
 
 def reconciled_tables(result: Reconciled, *, dry_run: bool = False) -> list[output.Table]:
-    """Build the tables of a reconciliation's repairs and losses; none if it has neither."""
+    """Build the output tables that list what `tiering reconcile` repaired and which rows were lost.
+
+    Empty tables are omitted.
+    """
     repairs = [(repair.unit or repair.dataset, repair.text) for repair in result.repairs]
     losses = [(loss.unit or loss.dataset, loss.row_count, loss.text) for loss in result.losses]
     tables = []

@@ -237,7 +237,7 @@ def require_approval(plan: RecoveryPlan, approve: str, confirm: str) -> None:
 
 
 def show_outcome(outcome: RecoveryOutcome, as_json: bool, *, must_be_finished: bool = False) -> None:
-    """Print the outcome of a recovery, and exit unless it is a success."""
+    """Print the outcome of a recovery. Exit with code 1 if it failed, or with code 3 if data was lost."""
     results = outcome.recovered
     rows = [(str(result.store), result.place, result.is_good, result.text) for result in results]
     tables = [output.Table("recovered", ["store", "destination", "ok", "detail"], rows)] if rows else []

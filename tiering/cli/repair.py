@@ -1,4 +1,4 @@
-"""The command `repair`, which gets rows back from a backup."""
+"""The command `tiering repair`, which restores accidentally deleted or changed rows from a backup."""
 
 from __future__ import annotations
 
@@ -172,7 +172,11 @@ def _run_repair(request: RepairRequest, *, asks: bool, as_json: bool) -> None:
 
 @contextmanager
 def _interrupt_on_signals() -> Iterator[None]:
-    """Treat SIGTERM and a closed terminal like Ctrl-C, or the side copy would keep running. `nohup` still works."""
+    """Within the `with` block, raise KeyboardInterrupt on SIGTERM and SIGHUP, so that cleanup code runs.
+
+    Otherwise the temporary server with the restored backup would keep running. A signal that is ignored, as under
+    `nohup`, stays ignored.
+    """
     numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     for number in numbers:
         signal.signal(number, signal.default_int_handler)

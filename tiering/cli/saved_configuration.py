@@ -1,6 +1,6 @@
 """Print the backed-up settings and policy files as JSON, for `infra/make_env.py --from-backup`.
 
-This is no command of `tiering`, because its output has passwords.
+This is deliberately not a subcommand of `tiering`, because its output contains passwords.
 """
 
 from __future__ import annotations

@@ -93,7 +93,10 @@ def _show_status(as_json: bool, with_nodes: bool = False) -> None:
 
 
 def _emit_statuses(redis: Any, postgres: Any, as_json: bool, with_nodes: bool = False) -> None:
-    """Print both results. Redis's fields are at the top level of the JSON document, for compatibility."""
+    """Print the scaling status of Redis and PostgreSQL.
+
+    In JSON output, the Redis fields are at the top level, for compatibility with earlier releases.
+    """
     tables = [*_redis_tables(redis, with_nodes), *_postgres_tables(postgres, with_nodes)]
     output.emit((output.plain(redis) or {}) | {"postgresql": output.plain(postgres)}, as_json, *tables)
 

@@ -55,7 +55,7 @@ def list_schedules(context: typer.Context, as_json: Json = False) -> None:
 
 
 def _format_schedule(schedule: Any) -> str:
-    """Write a schedule in the format of prefect.yaml as `30 2 * * * UTC`."""
+    """Format a schedule from prefect.yaml as one line of text, such as `30 2 * * * UTC`."""
     if not isinstance(schedule, dict):
         return str(schedule)
     others = [f"{key} {schedule[key]}" for key in ("interval", "rrule") if key in schedule]

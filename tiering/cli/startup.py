@@ -1,4 +1,4 @@
-"""Commands for the whole platform, Prefect included, such as `up`, `down`, `status`, `deploy` and `secrets`."""
+"""Commands that manage the whole installation, including Prefect, such as `up`, `down`, `status` and `deploy`."""
 
 from __future__ import annotations
 
@@ -27,14 +27,17 @@ secrets_app = typer.Typer()
 
 
 def start_platform(directory: Path, report: Report) -> object:
-    """Start whatever is not running, for commands that may not import `deployments`."""
+    """Start the local servers, Prefect and the background services, unless they are already running.
+
+    This wrapper is for the command modules that are not allowed to import the package `deployments`.
+    """
     from deployments.runtime import startup
 
     return startup.start_platform(directory, report)
 
 
 def describe_addresses(directory: Path) -> str:
-    """Return the lines that name a running platform's web pages and their login."""
+    """Return text that lists the URLs of the running installation's web pages, and how to log in to them."""
     from deployments.runtime import summary
 
     return str(summary.addresses(directory))

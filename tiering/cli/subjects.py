@@ -1,6 +1,7 @@
-"""One way to name a dataset or a store in every command: `--dataset NAME` and `--store NAME`, or just the name.
+"""Let every command accept a dataset or a store either as an option or as an argument.
 
-A command declares its subject once, as an argument or as an option. The other form is rewritten to the declared one.
+For example, `tiering plan --dataset orders` and `tiering plan orders` are equivalent. Each command declares only one of
+the two forms, and this module rewrites the other form before parsing.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _OPTION_OF_ARGUMENT = {"dataset": "--dataset", "subject": "--dataset", "table": 
 
 
 class SubjectCommand(TyperCommand):
-    """A command that accepts its dataset or store in both forms."""
+    """A Typer command that accepts `--dataset NAME` and `--store NAME` either as options or as positional arguments."""
 
     def __init__(self, *args: Any, **attributes: Any) -> None:
         super().__init__(*args, **attributes)
@@ -59,7 +60,7 @@ class SubjectCommand(TyperCommand):
         return [*option_words, "--", *arguments] if arguments else option_words
 
     def _split(self, words: list[str]) -> tuple[list[list[str]], list[str]]:
-        """Separate the options, each with its value, from the arguments."""
+        """Split a command line into its options, each grouped with its value, and its positional arguments."""
         options = []
         arguments: list[str] = []
         remaining = iter(words)
@@ -77,7 +78,7 @@ class SubjectCommand(TyperCommand):
 
 
 def accept_both_forms(app: typer.Typer) -> None:
-    """Make each command of a group, and of its subgroups, a `SubjectCommand`."""
+    """Let every command in `app`, including subgroups, accept its dataset or store as an option or as an argument."""
     for command in app.registered_commands:
         command.cls = SubjectCommand
     for group in app.registered_groups:

@@ -22,11 +22,11 @@ _QUANTITY = re.compile(r"([+-]?\d[\d,.]*(%|( [a-zA-Z/]{1,4}))?)?")
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Rows of values to print.
+    """A table that a command prints on the terminal.
 
     Attributes:
-        optional: the columns that may be hidden on a narrow terminal, least important first.
-        keep_empty: print columns without values, and the header of a table without rows.
+        optional: The columns that may be hidden on a narrow terminal, least important first.
+        keep_empty: Whether to print empty columns, and to print the header if there are no rows.
     """
 
     title: str
@@ -87,7 +87,10 @@ def _render(table: Table, width: int) -> Iterator[Any]:
 
 
 def _fit_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
-    """Choose the column widths, narrowing the widest first. Return none if the columns cannot fit."""
+    """Choose column widths that fit into `width` characters, narrowing the widest columns first.
+
+    Return an empty list if the columns cannot fit.
+    """
     from rich.cells import cell_len
 
     widths = []

@@ -1,4 +1,7 @@
-"""`tiering take-over`: make this PostgreSQL database the owner of the buckets and the MongoDB data."""
+"""The command `tiering take-over`, which lets a copy of the PostgreSQL database replace the original.
+
+Afterwards, Tiering may write to the S3 buckets and MongoDB only when it runs against the copy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tiering uninstall`: remove the installation from the databases."""
+"""The command `tiering uninstall`, which removes Tiering's schemas and triggers from the databases."""
 
 from __future__ import annotations
 

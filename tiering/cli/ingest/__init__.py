@@ -1,1 +1,1 @@
-"""Commands that bring data in."""
+"""The commands that import or generate data: `load`, `seed` and `adopt`."""

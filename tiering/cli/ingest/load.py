@@ -1,4 +1,4 @@
-"""The command `load`, which adds the rows of files."""
+"""The command `tiering load`, which imports CSV, Excel, JSON, Parquet and Feather files."""
 
 from __future__ import annotations
 
@@ -261,7 +261,10 @@ def load(
 def _find_exports(
     paths: Sequence[Path], dataset: str, source_kind: str, file_format: str, has_table_options: bool
 ) -> dict[Path, str]:
-    """Map the files to their collections if they are exports of TradingAgents-CN. For tables, the result is empty."""
+    """Detect whether the files are JSON exports from the application TradingAgents-CN.
+
+    Return the MongoDB collection that each file was exported from, or an empty dict if the files are ordinary tables.
+    """
     from tiering.ingest.files.api import is_vendor_news
     from tiering.tradingagents.adoption import collections_in
 
@@ -289,7 +292,7 @@ def _find_exports(
 
 @contextmanager
 def _completing_hints(context: typer.Context, paths: Sequence[Path]) -> Iterator[None]:
-    """Put the user's own command into a hint that adds options to it."""
+    """Catch a SchemaMismatch whose hint suggests more options, and re-raise it with the full command line."""
     from tiering.ingest.files.plan import SAME_COMMAND
 
     try:
@@ -316,7 +319,7 @@ def _given_options(context: typer.Context) -> list[str]:
 def _load_files(
     stores: Stores, dataset: str, paths: Sequence[Path], by_file: Sequence[Sequence[ValidatedTable]], on_conflict: str
 ) -> tuple[Loaded, list[dict[str, Any]]]:
-    """Load validated files one by one. Return the total counts, and those of each file."""
+    """Load validated files into a dataset, one at a time. Return the row counts in total and for each file."""
     from tiering.ingest.files import api
 
     total = api.Loaded(dataset)
@@ -336,7 +339,11 @@ def _load_files(
 
 
 def _default_dataset(policies: Policies, shipped: str) -> str:
-    """Return the target of a load without --dataset: the shipped policy's bars, or else the policy's only table."""
+    """Choose the table that `tiering load` writes to if --dataset is omitted.
+
+    This is the dataset named `shipped` if the policy has it, or else the policy's only table. Otherwise raise
+    BadParameter.
+    """
     tables = [dataset.name for dataset in select_datasets(policies) if dataset.form is Form.TABLE]
     if policies.dataset(shipped):
         return shipped
@@ -350,7 +357,7 @@ def _has_daily_bars(policies: Policies, dataset: str) -> bool:
 
 
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
-    """Load exports of TradingAgents-CN and print the result."""
+    """Load JSON files that were exported from the application TradingAgents-CN, and print the result."""
     from tiering.tradingagents.adoption import (
         install_exported_datasets,
         load_export,
@@ -397,7 +404,7 @@ def _abbreviate(names: Sequence[str]) -> str:
 
 
 def _print_remarks(tables: Sequence[ValidatedTable]) -> None:
-    """Print what may surprise the user, each remark once for all files that it applies to."""
+    """Print notes on how the input files were interpreted, such as skipped columns. Identical notes are merged."""
     files_of: dict[str, list[str]] = {}
     for table in tables:
         for remark in _remarks(table):
@@ -424,7 +431,7 @@ def _remarks(table: ValidatedTable) -> list[str]:
 
 
 def _violations(tables: Sequence[ValidatedTable]) -> list[dict[str, Any]]:
-    """List the checkpoint rules that the rows violate."""
+    """List the data quality rules that the rows of the input files violate, with row counts and line numbers."""
     return [
         {"file": table.reader.sheet.name, "rule": rule, "rows": count, "lines": lines}
         for table in tables
@@ -449,7 +456,7 @@ def _show_dry_run(
     past_retention: Sequence[PastRetention],
     as_json: bool,
 ) -> None:
-    """Print a dry run: each column's source, the first rows, and what the load would count."""
+    """Print the result of `tiering load --dry-run`: the column mapping, the first rows, and the expected row counts."""
     documents: list[dict[str, Any]] = []
     shown_tables: list[output.Table] = []
     for table in tables:

@@ -1,1 +1,1 @@
-"""Commands of the data lifecycle."""
+"""The commands that plan, run, check and undo moves of data between storage tiers."""

@@ -1,4 +1,7 @@
-"""The command `conflicts`, for hot documents that hide a moved version which they must not replace."""
+"""The command `tiering conflicts`, which lists and resolves MongoDB documents that exist in two versions.
+
+A conflict arises when an application upserts a document that Tiering has already moved out of its collection.
+"""
 
 from __future__ import annotations
 

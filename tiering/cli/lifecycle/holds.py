@@ -119,7 +119,7 @@ def hold_list(as_json: Json = False) -> None:
 
 
 def _warn_of_dates_in_utc(stores: Stores, dataset: Dataset, begin: str, end: str) -> None:
-    """Say that a date meant midnight UTC, if the database's days begin at another time."""
+    """Warn that a plain date in --from or --to means midnight UTC, if the database uses another time zone."""
     from tiering.stores.ledger.sql_settings import read_sql_settings
 
     if has_wall_clock(dataset) or not any(re.fullmatch(r"\d{4}-\d\d-\d\d", text) for text in (begin, end)):
@@ -137,9 +137,9 @@ def _warn_of_dates_in_utc(stores: Stores, dataset: Dataset, begin: str, end: str
 def _parse_range(
     stores: Stores, subject: str, begin: str | None, end: str | None
 ) -> tuple[str, datetime | None, datetime | None]:
-    """Parse the arguments of a hold into (dataset name, begin, end).
+    """Parse the arguments of `tiering hold` into (dataset name, begin, end).
 
-    For a unit's name, the end is None, because it has to be read from the stores.
+    If `subject` names one time range, such as `orders/2024-01-01`, the end is None and must be looked up later.
     """
     if "/" not in subject:
         dataset = lifecycle.api.require_dataset(stores, subject)
@@ -153,9 +153,9 @@ def _parse_range(
 
 
 def _find_hold(stores: Stores, subject: str, begin: str | None) -> tuple[str, datetime | None]:
-    """Return the dataset and the start of the hold that the arguments refer to.
+    """Return the dataset and the start time of the legal hold that the arguments of `tiering hold lift` refer to.
 
-    The names of stored holds are tried first, because the policy may have changed since the hold was placed.
+    The names of existing holds are tried first, because the policy may have changed since the hold was placed.
     """
     from tiering.lifecycle.compliance import find_named_holds
 

@@ -1,4 +1,4 @@
-"""Commands for the cold tier: `lake`, `compact` and `objects`."""
+"""The commands `lake`, `compact` and `objects`, which manage the Iceberg tables and Parquet files on S3."""
 
 from __future__ import annotations
 

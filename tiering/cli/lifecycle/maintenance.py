@@ -1,4 +1,4 @@
-"""Commands that set up, check and clean up the stores: `install`, `fsck`, `sweep` and `policies`."""
+"""The commands `install`, `fsck`, `sweep` and `policies`, which set up, check and clean up an installation."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SQL_SETTINGS_HELP = (
 
 
 class SqlChoice(StrEnum):
-    """The values of --sql-settings."""
+    """The choices for --sql-settings: evaluate users' SQL with the database's time zone and date style, or in UTC."""
 
     DATABASE = "database"
     UTC = "utc"

@@ -1,4 +1,4 @@
-"""The commands before and after a migration that drops an enum."""
+"""The commands `tiering enum-migration begin` and `end`, which let a schema migration drop or replace an enum type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that move data or control moves: `run` and `release`."""
+"""The commands `run`, which moves data between tiers, and `release`, which lets quarantined data move again."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
 
 class TransitionName(str):
-    """The kind of move that is passed to `tiering run`.
+    """The name of a kind of move, such as `to-cold` or `expire`, as passed to `tiering run`.
 
-    It is not an enum, because help and shell completion would then list the older names too.
+    This is not an enum, because help and shell completion would then also list the deprecated names.
     """
 
     choices = tuple(ACCEPTED_TRANSITIONS)
@@ -146,7 +146,7 @@ def _show_dry_run(
 
 
 def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_json: bool) -> None:
-    """Print a run's report, and exit with its code."""
+    """Print the result of `tiering run`, and exit with a nonzero code if a move failed or data was quarantined."""
     report = result.report
     receipts = result.receipts
     output.notes([*result.conflict_warnings, *report.leased.values()])

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from tiering.monitor.plan import RunningCost
 
 UNITS_MAX = 60
-"""How many units `explain` prints without --all or --json."""
+"""The maximum number of time ranges that `tiering explain` prints without --all or --json."""
 LINKS_MAX = 5
 
 
@@ -295,7 +295,11 @@ def explain(
 
 
 def _note_results(entries: Sequence[dict[str, Any]], index: str | None, *, is_one_unit: bool) -> None:
-    """Say where to read the validation result of a single unit, or those of the dataset and its quarantined units."""
+    """Print links to the data quality reports for the output of `tiering explain`.
+
+    If one time range is explained, link to its report. Otherwise link to the reports of quarantined time ranges, and to
+    the index of all reports.
+    """
     from tiering.lifecycle.integrity import NO_DATA_DOCS_LINK
 
     for result in [result for result in entries if is_one_unit or result["outcome"] == "quarantined"][:LINKS_MAX]:

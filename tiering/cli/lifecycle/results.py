@@ -1,4 +1,4 @@
-"""Commands that show the stored results of checkpoints: `results list` and `results show`."""
+"""The commands `tiering results list` and `show`, which print the stored results of data quality checks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tiering shrink`: return the space of moved rows to the file system."""
+"""The command `tiering shrink`, which rewrites a table to free the disk space of rows that were moved out of it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Run, preview and print per-tenant retention for the commands `run`, `plan` and `explain`.
+"""Let the commands `run`, `plan` and `explain` apply or preview retention periods that differ by tenant.
 
-The deletion code is imported only if a dataset uses this feature.
+The code that deletes rows is imported only if a dataset has the setting `tenant_retention`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def run_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
-    """Apply a dataset's `tenant_retention`."""
+    """Delete a dataset's rows that are older than their tenant's retention period, showing a progress bar."""
     from tiering.corrections import expire_tenants
 
     with output.progress(f"expire tenants of {dataset}"):
@@ -27,13 +27,13 @@ def run_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
 
 
 def preview_expiries(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> list[TenantExpiry]:
-    """Count what would expire by tenant in the families of these datasets."""
+    """Count the rows that are past their tenant's retention period, in `datasets` or their top-level parent tables."""
     names = dict.fromkeys(dataset.root.name for dataset in datasets if dataset.root.tenant_retention)
     return [preview_expiry(stores, now, name) for name in names]
 
 
 def preview_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
-    """Count what a dataset's `tenant_retention` would delete."""
+    """Count a dataset's rows that are past their tenant's retention period, without deleting them."""
     from tiering.corrections import expire_tenants
 
     return expire_tenants(stores, dataset, now, now, actor(), dry_run=True)
@@ -42,7 +42,7 @@ def preview_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
 def emit_with_expiries(
     document: object, expiries: Sequence[TenantExpiry], as_json: bool, *tables: output.Table
 ) -> None:
-    """Like `output.emit`, and add the expiries if there are any."""
+    """Print a command's result, followed by a report of any rows that are past their tenant's retention period."""
     if expiries:
         document = output.plain(document) | {"tenant_expiries": expiries}
     if rows := [row for expiry in expiries for row in expiry.rows.items()]:

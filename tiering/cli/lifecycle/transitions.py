@@ -1,4 +1,7 @@
-"""The names that the command line uses for the kinds of move. JSON and the ledger keep the values of `Transition`."""
+"""Map the names of moves on the command line, such as `to-cold`, to `Transition` values and back.
+
+JSON output and the metadata tables use the `Transition` values instead, such as `warm-to-cold`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ SHOWN_TRANSITIONS = {
     "expire": Transition.EXPIRE,
 }
 HOT_TO_COLD = "hot-to-cold"
-"""What `plan` printed until 0.7 for datasets without a warm tier. `run` applies this name only to those datasets."""
+"""A deprecated name for `to-cold`. With this name, `tiering run` moves only the datasets that have no warm tier."""
 OLDER_TRANSITIONS = {
     "warm-to-cold": Transition.WARM_TO_COLD,
     HOT_TO_COLD: Transition.WARM_TO_COLD,
@@ -23,12 +26,15 @@ ACCEPTED_TRANSITIONS = SHOWN_TRANSITIONS | OLDER_TRANSITIONS
 
 
 def shown_name(transition: str) -> str:
-    """Return the name that help and tables use for a transition."""
+    """Return the command-line name of a kind of move, such as `to-cold` for `warm-to-cold`."""
     return next((name for name, kind in SHOWN_TRANSITIONS.items() if kind == transition), str(transition))
 
 
 def planned_name(transition: Transition, skips_warm: bool) -> str:
-    """Return the argument of `run` that makes a planned move. Without a warm tier, only `to-cold` moves hot rows."""
+    """Return the argument to pass to `tiering run` to carry out a planned move, such as `to-cold`.
+
+    If the dataset has no warm tier (`skips_warm`), a move out of the hot tier is run with `to-cold`.
+    """
     if skips_warm and transition is Transition.HOT_TO_WARM:
         return shown_name(Transition.WARM_TO_COLD)
     return shown_name(transition)

@@ -156,7 +156,7 @@ def _describe_move(move: UndoableMove) -> str:
 
 
 def _group_messages(units: Sequence[UndoableMove], text_of: Callable[[UndoableMove], str]) -> list[str]:
-    """Return one message for each distinct text, prefixed with the first few units that it applies to."""
+    """Combine identical messages about several time ranges into one message that names the first few ranges."""
     names: dict[str, list[str]] = defaultdict(list)
     for move in filter(text_of, units):
         names[text_of(move)].append(move.unit)
