@@ -1,1 +1,1 @@
-"""The sources of `tiering.settings`: the `.env` file, and Prefect's API and Secret blocks."""
+"""Helpers for `tiering.settings`: reading `.env` files, calling Prefect's API, and configuring HTTP proxies."""

@@ -26,11 +26,11 @@ class EnvFile:
     seen: tuple[int, int] = (0, 0)
 
     def read(self, name: str, default: str) -> str:
-        """Return a variable's current value, or `default` if the file does not set it."""
+        """Return the current value of a variable in the `.env` file, or `default` if the file does not set it."""
         return self.read_all().get(name, default)
 
     def read_all(self) -> dict[str, str]:
-        """Return the current values that are not empty."""
+        """Return all non-empty variables in the `.env` file, rereading the file if it has changed."""
         try:
             stat = self.file.stat()
             if self.seen != (version := (stat.st_ino, stat.st_mtime_ns)):
@@ -43,9 +43,9 @@ class EnvFile:
 
 
 def shared_env_file(file: Path, environment: Mapping[str, str]) -> EnvFile:
-    """Return a cached EnvFile, which is replaced when the file or the environment changes.
+    """Return a cached EnvFile for a `.env` file. A new one is created when the file or the environment changes.
 
-    The environment matters because the file can refer to its variables.
+    The environment matters because values in the file can refer to environment variables.
     """
     try:
         version = (file.stat().st_mtime_ns, file.read_bytes()) if file.exists() else None
@@ -60,7 +60,10 @@ def _cached_env_file(file: Path, *_: object) -> EnvFile:
 
 
 def with_live_secrets(settings: Model, lines: EnvFile, environment: Mapping[str, str]) -> Model:
-    """Make the secrets that come from `.env` follow that file, so that they can be rotated while the program runs."""
+    """Return a copy of `settings` whose secrets are reread from `.env` when they are used.
+
+    Passwords can then be rotated while the program runs. Secrets that are set in the environment are not reread.
+    """
 
     def read(name: str, before: str) -> str:
         value = lines.read(name, before)

@@ -1,6 +1,6 @@
-"""A small client of Prefect's REST API, for Secret blocks, `doctor` and `deploy`.
+"""A small client for Prefect's REST API, used to read Secret blocks and by `tiering doctor` and `tiering deploy`.
 
-Prefect's own client takes seconds to import and retries for a minute; this one reports a failure at once.
+Prefect's own client takes seconds to import, and retries for a minute before it reports a failure.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ CERT_FILE = "PREFECT_API_SSL_CERT_FILE"
 SKIP_VERIFY = "PREFECT_API_TLS_INSECURE_SKIP_VERIFY"
 HEADERS = "PREFECT_CLIENT_CUSTOM_HEADERS"
 VARIABLES = (URL, AUTH_STRING, API_KEY, CERT_FILE, SKIP_VERIFY, HEADERS)
-"""Prefect's settings that say how to reach a server."""
+"""The names of the Prefect settings that hold a server's URL, credentials and connection options."""
 
 VERSION_MIN = (3, 5)
 UNFINISHED = ("RUNNING", "PENDING", "CANCELLING")
 TAG = "tiering"
-"""The tag of our deployments, and the name of the job variable that marks them as ours."""
+"""The tag on Tiering's Prefect deployments. It is also the name of the job variable with Tiering's metadata."""
 START_TAG = "start-here"
 FIRST_BACKUP_TAG = "first-backup"
 
 BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.secret\.([a-z0-9-]+)(?:\.value)?\s*}}")
-"""A reference to a Secret block, as in prefect.yaml."""
+"""Matches a reference to a Prefect Secret block, such as `{{ prefect.blocks.secret.db-url }}`."""
 
 CONNECT_SECONDS = 5.0
 CHECK_SECONDS = 10.0
@@ -55,14 +55,17 @@ BLOCK_SECONDS = 60.0
 """How long a process reuses the value of a Secret block."""
 
 Entry = dict[str, Any]
-"""One object, in the format of Prefect's API or of prefect.yaml."""
+"""A Prefect object, such as a deployment, as a dict in the format of Prefect's API or of prefect.yaml."""
 
 _blocks: dict[tuple[str, str], tuple[float, str]] = {}
 
 
 @dataclass(frozen=True)
 class PrefectServer:
-    """A Prefect server or Prefect Cloud workspace. `variables` has some of VARIABLES, including the URL."""
+    """A REST client for a Prefect server or a Prefect Cloud workspace.
+
+    `variables` holds the connection settings, such as PREFECT_API_URL, which is required.
+    """
 
     variables: Mapping[str, str] = field(repr=False)
 
@@ -73,17 +76,17 @@ class PrefectServer:
 
     @property
     def is_cloud(self) -> bool:
-        """Whether the URL is that of a workspace in Prefect Cloud, which has no version."""
+        """Whether the API URL points to a Prefect Cloud workspace rather than a self-hosted server."""
         return bool(re.search(r"/accounts/[^/]+/workspaces/", self.address))
 
     def request(self, method: str, path: str, body: object = None, seconds: float = REQUEST_SECONDS) -> Any:
-        """Send a request and return the JSON of the response.
+        """Send a request to Prefect's API, and return the decoded JSON response.
 
         Raises:
-            StoreUnavailable: the server is unreachable or has failed.
-            AccessDenied: it refuses the login.
-            NotFound: there is no such object.
-            Unsupported: it refuses the request, or is not a Prefect API.
+            StoreUnavailable: The server is unreachable, is overloaded or has failed.
+            AccessDenied: The server rejects the credentials, or they lack a permission.
+            NotFound: The requested object does not exist.
+            Unsupported: The server rejects the request, or is not a Prefect server.
         """
         response = self._send(method, path, body, seconds)
         if response.status_code == 403 and "CSRF" in response.text:
@@ -120,7 +123,7 @@ class PrefectServer:
             raise self._not_prefect_error() from None
 
     def find(self, path: str, name: str, query: str = "") -> Entry | None:
-        """Read the object of this name under a path; None if there is none."""
+        """Fetch the Prefect object at `<path>/<name>`, or return None if it does not exist."""
         try:
             return dict(self.request("GET", f"{path}/{quote(name, safe='/')}{query}"))
         except errors.NotFound:
@@ -135,13 +138,16 @@ class PrefectServer:
         return entries
 
     def read_own_deployments(self) -> list[Entry]:
-        """Read the deployments that `tiering deploy` has marked as ours."""
+        """Fetch the Prefect deployments that `tiering deploy` has created."""
         return [
             entry for entry in self.read_all("deployments", deployments={"tags": {"all_": [TAG]}}) if read_mark(entry)
         ]
 
     def next_run_time(self, deployment: str) -> datetime | None:
-        """Return when the next run of `flow/deployment` is scheduled, unless that is a dry run; None if none is."""
+        """Return when a Prefect deployment is next scheduled to run, ignoring dry runs, or None if it is not.
+
+        `deployment` has the form `flow name/deployment name`.
+        """
         flow_name, _, name = deployment.partition("/")
         filters = {
             "flows": {"name": {"any_": [flow_name]}},
@@ -155,7 +161,7 @@ class PrefectServer:
         return None
 
     def own_deployments_by_name(self) -> dict[str, Entry]:
-        """Like `read_own_deployments`, by their full names, such as `hot-to-warm/market-data`."""
+        """Fetch Tiering's Prefect deployments, keyed by their full names, such as `hot-to-warm/market-data`."""
         deployments = self.read_own_deployments()
         flow_ids = sorted({deployment["flow_id"] for deployment in deployments})
         flows = self.read_all("flows", flows={"id": {"any_": flow_ids}}) if deployments else []
@@ -165,15 +171,17 @@ class PrefectServer:
         }
 
     def online_workers(self, pool: str) -> list[str]:
-        """List the names of a pool's workers that send heartbeats."""
+        """List the names of the workers that are online in a Prefect work pool."""
         workers = self.read_all(f"work_pools/{quote(pool)}/workers", workers={"status": {"any_": ["ONLINE"]}})
         return [worker["name"] for worker in workers]
 
     def check(self) -> str:
-        """Check that the server responds, accepts the login and has a supported version; return that version.
+        """Check that the Prefect server responds and has a supported version, and return that version.
 
         Raises:
-            Unsupported: it has another major version, is too old, or is not a Prefect API. Also as `request`.
+            Unsupported: The version is not supported, or the server is not a Prefect server.
+            StoreUnavailable: The server is unreachable.
+            AccessDenied: The server rejects the credentials.
         """
         try:
             version = self.request("GET", "/hello" if self.is_cloud else "/admin/version", seconds=CHECK_SECONDS)
@@ -274,7 +282,10 @@ class PrefectServer:
 
 
 def find_server(overrides: Mapping[str, str]) -> PrefectServer | None:
-    """Return the Prefect server that `overrides` and Prefect's configuration files specify; None without a URL."""
+    """Return a client for the configured Prefect server, or None if no API URL is configured.
+
+    The variables in `overrides` take precedence over Prefect's configuration files.
+    """
     home = Path(overrides.get("PREFECT_HOME", "~/.prefect")).expanduser()
     files = (Path(overrides.get("PREFECT_PROFILES_PATH", home / "profiles.toml")), "pyproject.toml", "prefect.toml")
     profiles, pyproject, prefect_toml = (_read_toml(Path(file)) for file in files)
@@ -295,20 +306,23 @@ def _read_toml(file: Path) -> dict[str, Any]:
 
 
 def ui_address(url: str) -> str:
-    """Return the address of the UI that belongs to an API's URL, without credentials."""
+    """Convert the URL of a Prefect API to the URL of its web UI, without credentials."""
     cloud = r"api\.(prefect\.cloud)/api/accounts/(.*)/workspaces/"
     address = PrefectServer({URL: url}).address
     return re.sub(cloud, r"app.\1/account/\2/workspace/", address).removesuffix("/api")
 
 
 def is_embedded(variables: Mapping[str, str]) -> bool:
-    """Return whether `tiering up` wrote these variables for an embedded server, judging by its CA bundle."""
+    """Return whether the PREFECT_* `variables` point to the local Prefect server that `tiering up` runs.
+
+    That server is recognised by the path of its CA certificate file.
+    """
     bundle = Path(variables.get("PREFECT_HOME", ""), "authority.pem")
     return URL in variables and variables.get(CERT_FILE) == str(bundle)
 
 
 def is_reference(value: str) -> bool:
-    """Return whether a setting's value is meant to refer to a block, even if it is malformed."""
+    """Return whether a setting's value looks like a reference to a Prefect block, even a malformed one."""
     return "prefect.blocks." in value
 
 
@@ -329,19 +343,25 @@ def client_version() -> str:
 
 
 def parse_version(text: str) -> tuple[int, ...]:
-    """Return the leading numbers of a version; empty if the text is not one."""
+    """Parse a version such as "3.5.1rc1" into (3, 5, 1). Return an empty tuple if the text is not a version."""
     match = re.match(r"\d+(\.\d+)+", text)
     return tuple(map(int, match[0].split("."))) if match else ()
 
 
 def _retry_seconds(response: httpx.Response, default: float) -> float:
-    """Return the pause that `Retry-After` asks for, up to a limit. Prefect Cloud gives seconds with a fraction."""
+    """Return how many seconds to wait according to the `Retry-After` header, or `default` if it has no number.
+
+    The result is capped at RETRY_SECONDS_MAX. Fractions are accepted, because Prefect Cloud sends them.
+    """
     header = response.headers.get("Retry-After", "")
     return min(float(header), RETRY_SECONDS_MAX) if re.fullmatch(r"[0-9]+(\.[0-9]+)?", header) else default
 
 
 def _refusal_reason(response: httpx.Response) -> str:
-    """Extract why a request was refused. The whole response would repeat the request, with its job variables."""
+    """Extract a short error message from a failed Prefect API response.
+
+    The full response is not used, because it would repeat the request, including its job variables.
+    """
     try:
         body = dict(response.json())
     except (ValueError, TypeError):
@@ -353,7 +373,7 @@ def _refusal_reason(response: httpx.Response) -> str:
 
 
 def start_page(ui_url: str) -> str:
-    """Return the page that lists only the moves, backups and drills."""
+    """Return the URL of the Prefect UI page that lists only the deployments for moves, backups and recovery tests."""
     page = f"{ui_url}/deployments?tags=%5B%22{START_TAG}%22%5D&limit=25"
     # Another address may lead to Prefect's older UI, which has its own name for the filter.
     return page if ui_url.endswith("/v2") else f"{page}&deployments.tags.name={START_TAG}"

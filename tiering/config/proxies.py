@@ -1,7 +1,7 @@
-"""Keep the environment's HTTP proxy from capturing the traffic to our own servers.
+"""Make connections to local and cluster-internal servers bypass the HTTP proxy that is set in the environment.
 
-httpx, botocore, urllib, websockets and DuckDB's curl each read the variables themselves, and send even loopback traffic
-to a proxy. `no_proxy` is the one setting that all of them obey, also inside Prefect and in child processes.
+httpx, botocore, urllib, websockets and DuckDB would otherwise send even loopback traffic to the proxy. This module sets
+`no_proxy`, because all of them obey that variable, even inside Prefect and in child processes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _INTERNAL_DOMAINS = (".localhost", ".svc", ".cluster.local", ".tiering-stores")
 
 
 def own_host(url: str) -> str:
-    """Return a URL's host if it is this machine, or a service of Compose or Kubernetes; otherwise an empty string."""
+    """Return a URL's host if it is this machine or a Docker Compose or Kubernetes service, or else an empty string."""
     try:
         host = urlsplit(url).hostname or ""
     except ValueError:  # the URL's client reports it
@@ -31,7 +31,7 @@ def own_host(url: str) -> str:
 
 
 def proxy_exemptions(environment: Mapping[str, str], urls: Iterable[str]) -> dict[str, str]:
-    """Return the variables to change so that loopback and our own hosts among these URLs are reached directly."""
+    """Return the environment variables to set so that localhost and the local hosts in `urls` bypass the proxy."""
     proxies = {name: environment[name] for name in environment if _PROXY.fullmatch(name) and environment[name]}
     if not proxies:
         return {}
@@ -49,7 +49,10 @@ def proxy_exemptions(environment: Mapping[str, str], urls: Iterable[str]) -> dic
 
 
 def exempt_own_servers(*urls: str) -> None:
-    """Apply `proxy_exemptions` to this process and its later children. Call this before an HTTP client is created."""
+    """Set `no_proxy` in this process's environment, so that local hosts among `urls` bypass the HTTP proxy.
+
+    Localhost and a local Prefect server are included. Call this before creating an HTTP client.
+    """
     os.environ.update(proxy_exemptions(os.environ, [*urls, os.environ.get("PREFECT_API_URL", "")]))
 
 
