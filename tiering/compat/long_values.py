@@ -1,7 +1,9 @@
-"""Read a text or binary column of a row group value by value, without holding any of its pages in memory.
+"""Read a Parquet text or binary column one value at a time, without holding a whole page in memory.
 
-Arrow decompresses a page whole, and releases up to 0.3 put up to 16,384 values of any size into one. Only what they
-wrote is supported: optional flat columns in zstd-compressed pages of version 1.
+Tiering 0.3 and earlier put up to 16,384 values of any size into one page, and Arrow would decompress such a page all at
+once. This reader supports only what those releases wrote: nullable, non-nested columns in zstd-compressed version 1
+pages.
+
 Source: https://github.com/apache/parquet-format/blob/master/Encodings.md
 """
 
@@ -25,10 +27,12 @@ _CHUNK_BYTES = 1 << 20
 
 
 def iter_values(file: IO[bytes], pages: Iterable[ParquetPage]) -> Iterator[bytes | None]:
-    """Yield the values in a column chunk's pages. Others may move the file's position in between.
+    """Yield the values in the pages of a Parquet column chunk one at a time, with None for NULL.
+
+    The caller may seek in `file` between values.
 
     Raises:
-        CorruptCopy, OSError: a page is damaged.
+        CorruptCopy, OSError: A page is damaged.
     """
     with tempfile.TemporaryFile(prefix="tiering-dictionary-") as words:
         word_ends = [0]
@@ -62,7 +66,7 @@ def _decode_values(
 
 
 def _read_hybrid(content: _PageContent, bits: int, count: int) -> list[int]:
-    """Read numbers in the RLE and bit-packing hybrid."""
+    """Decode `count` integers of `bits` bits each from Parquet's hybrid of run-length encoding and bit-packing."""
     numbers: list[int] = []
     while (missing := count - len(numbers)) > 0:
         length, is_packed = divmod(content.read_varint(), 2)
@@ -74,7 +78,7 @@ def _read_hybrid(content: _PageContent, bits: int, count: int) -> list[int]:
 
 
 def _read_deltas(content: _PageContent, count: int) -> list[int]:
-    """Read 32-bit numbers in the DELTA_BINARY_PACKED encoding."""
+    """Decode `count` 32-bit integers from Parquet's DELTA_BINARY_PACKED encoding."""
     block_size, miniblocks, declared_count = (content.read_varint() for _ in range(3))
     if declared_count != count or not 0 < miniblocks <= block_size <= 1 << 16:
         raise OSError("the lengths in a page are malformed")
@@ -88,13 +92,13 @@ def _read_deltas(content: _PageContent, count: int) -> list[int]:
 
 
 def _read_packed(content: _PageContent, bits: int, count: int) -> list[int]:
-    """Read bit-packed numbers, which come in groups of eight."""
+    """Decode at least `count` bit-packed integers from a Parquet page, which stores them in groups of eight."""
     groups = (content.read_integer(bits) for _ in range(0, count, 8))
     return [(group >> place * bits) % (1 << bits) for group in groups for place in range(8)]
 
 
 class _StoredPage(io.RawIOBase):
-    """A reader of one page's compressed bytes, which tracks its own position in the shared file."""
+    """A reader for the compressed bytes of one Parquet page, which tracks its own position in a shared file."""
 
     def __init__(self, file: IO[bytes], page: ParquetPage) -> None:
         self._file = file
@@ -112,7 +116,7 @@ class _StoredPage(io.RawIOBase):
 
 
 class _PageContent:
-    """A page's bytes, decompressed as they are read. Its checksum is verified first."""
+    """A reader that verifies the checksum of a Parquet page, and then decompresses the page as it is read."""
 
     def __init__(self, file: IO[bytes], page: ParquetPage) -> None:
         checksum = 0

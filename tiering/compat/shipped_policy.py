@@ -1,7 +1,7 @@
-"""Keep an upgrade from changing the policy of an installation that has no policy file of its own.
+"""Keep an upgrade from changing the tiering rules of an installation that uses the built-in policy file.
 
-`pip install`, `git pull` and a new image all replace the shipped file. A new installation therefore records the release
-of its policy in `.env`, and a copy of each released policy is shipped too.
+Upgrading Tiering replaces the built-in file. A new installation therefore records the version of its policy in `.env`,
+and every release includes the earlier versions of the file.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ RELEASE_VARIABLE = "TIERING_SHIPPED_POLICY"
 CURRENT_RELEASE = "0.4"
 UNRECORDED_RELEASE = "0.3"
 RELEASES = ("0.3", "0.4")
-"""The releases that have changed the shipped policy."""
+"""The Tiering releases in which the built-in policy file changed."""
 
 _REPLACED_FILES = [Path(directory, "deployments", "policies.yaml") for directory in (PROJECT, "/app")]
-"""The shipped file in the package or checkout, and in the image."""
+"""The paths of the built-in policy file, which an upgrade overwrites: in the project and in the Docker image."""
 
 
 def _released_file(release: str) -> Path:
@@ -42,16 +42,20 @@ def is_released_policy(file: Path) -> bool:
 
 
 def policy_of_release(file: Path, release: str) -> Path:
-    """Return the shipped file of `release` if `file` is the unedited shipped one, and otherwise `file`."""
+    """Return the policy file for an installation that started with the built-in policy of `release`.
+
+    If `file` is the unedited built-in policy, return that release's version of it. Otherwise return `file`.
+    """
     if release != UNRECORDED_RELEASE or file.resolve() not in map(Path.resolve, _REPLACED_FILES):
         return file
     return _released_file(release) if is_released_policy(file) else file
 
 
 def recorded_release(variables: Mapping[str, str]) -> str:
-    """Return the release whose shipped policy an installation uses.
+    """Return the Tiering release whose built-in policy file an installation uses, according to its `variables`.
 
-    If none is recorded and no database is configured, the installation is new and gets the current release.
+    If no release is recorded, an installation with a configured database is assumed to use 0.3. Without a database, the
+    installation is new and gets the current policy.
     """
     default = UNRECORDED_RELEASE if variables.get("TIERING_HOT_PG_URL") else CURRENT_RELEASE
     return variables.get(RELEASE_VARIABLE) or default

@@ -1,6 +1,8 @@
-"""The components that policy files of earlier releases name in their recovery tiers without defining them.
+"""Default definitions of the application components that disaster recovery tests check, such as `trading_api`.
 
-A definition under `disaster_recovery.components` takes precedence. The shipped policy contains the same definitions.
+Each component has queries that must succeed on the restored data. Policy files from earlier releases use these names
+without defining them. A definition under `disaster_recovery.components` in the policy file takes precedence. The
+built-in policy contains the same definitions.
 """
 
 COMPONENTS = """

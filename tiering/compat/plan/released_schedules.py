@@ -1,6 +1,7 @@
-"""The schedules that earlier releases gave their six data classes, whose policy files have no `schedules:` section.
+"""The default Prefect schedules for the six data classes in the policy files of earlier releases.
 
-The times are defaults, which that section replaces. The slugs stay: a paused schedule is recognised by its slug.
+Those files have no `schedules:` section. Adding that section overrides the times. The schedules' slugs must not change,
+because a paused schedule is recognised by its slug.
 """
 
 CLASS_SCHEDULES = {
@@ -24,4 +25,4 @@ CLASS_SCHEDULES = {
     "warm-to-cold/audit-logs": ("50 17 * * *", "warm-to-cold-audit-logs-daily"),
     "expire/audit-logs": ("50 20 * * *", "expire-audit-logs-daily"),
 }
-"""Deployment → cron expression in UTC, and slug."""
+"""Maps each Prefect deployment's name to its default cron expression, in UTC, and its schedule's slug."""
