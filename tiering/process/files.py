@@ -15,16 +15,17 @@ from typing import IO, Any, BinaryIO
 def replace_file(
     path: Path, temporary: Path | None = None, *, mode: int = 0o600, syncs: bool = True
 ) -> Iterator[BinaryIO]:
-    """Yield a new file, which replaces `path` if the block succeeds. Readers see all of it, or the old file.
+    """Yield a temporary file that atomically replaces `path` when the `with` block succeeds.
 
     Args:
-        path: the file to create or replace.
-        temporary: its name until then, by default with `.new` appended. Concurrent writers each need their own.
-        mode: its permissions, before the umask.
-        syncs: fsync it first, so that a power failure cannot leave a partial file at `path`.
+        path: The file to create or replace.
+        temporary: The temporary file's path, by default `path` with `.new` appended. Concurrent writers need different
+            paths.
+        mode: The new file's permissions, before the umask is applied.
+        syncs: Whether to fsync the file before renaming it, so that a power failure cannot leave a partial file.
 
     Raises:
-        OSError: the file cannot be written. `path` is unchanged.
+        OSError: The file cannot be written. `path` is unchanged.
     """
     temporary = temporary or path.with_name(f"{path.name}.new")
     # An existing file is never reused: it may be a symbolic link, or have wider permissions.

@@ -1,4 +1,4 @@
-"""The manual's pages, which the wheel carries and `tiering docs` prints. Messages cite them by their paths."""
+"""Find pages and sections of the Markdown manual that is installed with Tiering, for `tiering docs`."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ CITATION = re.compile(r"`?(?<![\w/.-])docs/([a-z0-9/-]+)\.md(#[a-z0-9-]*)?`?")
 
 
 def list_pages() -> dict[str, Path]:
-    """Return each page's file by its name, such as `runbooks/undo`."""
+    """Return a mapping from the name of each manual page, such as `runbooks/undo`, to its Markdown file."""
     return {file.relative_to(DIRECTORY).with_suffix("").as_posix(): file for file in sorted(DIRECTORY.rglob("*.md"))}
 
 
 def find_pages(name: str, anchor: str) -> list[tuple[str, str]]:
-    """Return the page and the anchor for each page that a name can mean. The name may lack its folder.
+    """Return the (page, anchor) pairs in the manual that match a page name, such as `undo` or `runbooks/undo`.
 
-    A name from an earlier release leads to the page's present place. If one of the pages is in the handbook, only that
-    page is returned.
+    Page names and anchors from earlier releases are redirected. If any matches are in the handbook, only those are
+    returned.
     """
     pages = list_pages()
     known_names = [*pages, *MOVED_PAGES]
@@ -36,7 +36,10 @@ def find_pages(name: str, anchor: str) -> list[tuple[str, str]]:
 
 
 def resolve_citations(text: str, is_installed: bool = IS_INSTALLED) -> str:
-    """Outside a checkout, replace each path of a page with the command that prints it."""
+    """Replace paths such as `docs/runbooks/undo.md` in a message with the `tiering docs` command that prints the page.
+
+    The text is unchanged when Tiering runs from a source checkout, where the paths exist.
+    """
 
     def command_for(citation: re.Match[str]) -> str:
         is_page = (DIRECTORY / f"{MOVED_PAGES.get(citation[1], citation[1])}.md").is_file()
@@ -46,7 +49,7 @@ def resolve_citations(text: str, is_installed: bool = IS_INSTALLED) -> str:
 
 
 def find_section(page: str, anchor: str) -> str:
-    """Return the section with this anchor, including its subsections; empty if there is none."""
+    """Return the section of a Markdown page that has the given anchor, with its subsections, or "" if there is none."""
     section: list[str] = []
     depth = 0
     is_code = False

@@ -1,6 +1,7 @@
-"""Where to find the pages of the manual that earlier releases had under another path.
+"""Redirects from the paths that manual pages had in earlier releases to their current paths.
 
-Old messages, alerts and bookmarks still use those paths, so `tiering docs` and the site redirect them.
+Old messages, alerts and bookmarks still use the old paths. `tiering docs` and the documentation site apply the
+redirects.
 """
 
 MOVED_PAGES = {
@@ -100,4 +101,4 @@ MOVED_SECTIONS = {
     "upgrading#to-050": "reference/older-upgrades#to-050",
     "upgrading#to-060": "reference/older-upgrades#to-060",
 }
-"""The sections that were renamed, or that did not stay with the rest of their page."""
+"""Redirects for sections of the manual that were renamed or moved to another page, as `page#anchor`."""

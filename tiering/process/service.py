@@ -1,4 +1,7 @@
-"""The interface of a long-running service, which runs in the foreground of a command or in the fork server."""
+"""The base class for long-running services, such as the WAL archiver and the monitor.
+
+A service runs either in the foreground of a command, or in the background process that starts Prefect flow runs.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ Reporter = Callable[[str], None]
 
 
 def parse_address(listen: str) -> tuple[str, int]:
-    """Split host:port. Raises SettingsError."""
+    """Split an address of the form `host:port` into host and port. Raises SettingsError if it is malformed."""
     host, _, port = listen.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise errors.SettingsError("listen", listen, "invalid address", "Use host:port, such as 127.0.0.1:27018.")
@@ -25,20 +28,20 @@ class Service(ABC):
 
     @abstractmethod
     def run(self, stop: threading.Event) -> None:
-        """Run until the event is set.
+        """Run the service until the event `stop` is set.
 
         Raises:
-            TieringError: it cannot continue; a restart may succeed.
+            TieringError: The service cannot continue. Restarting it may help.
         """
 
     def is_ready(self) -> bool:
-        """Return whether `run` has begun to do its work, or has none. Another thread calls this."""
+        """Return whether the service has finished starting up, or has nothing to do. Another thread calls this."""
         return True
 
     @abstractmethod
     def status(self) -> str:
-        """Describe its progress in one line."""
+        """Return a one-line description of the service's progress."""
 
     @abstractmethod
     def result(self) -> dict[str, object]:
-        """Return a summary of its work, for the command's JSON output."""
+        """Return a summary of the work that the service has done, for the command's JSON output."""

@@ -10,16 +10,16 @@ T = TypeVar("T")
 
 
 def wait_while(pending: Callable[[], T], seconds: float, pause_seconds: float, *, extends_on_change: bool = False) -> T:
-    """Poll until nothing is pending, or the time is up.
+    """Call `pending` repeatedly until it returns a false value or the time limit is reached.
 
     Args:
-        pending: returns what is still awaited, such as a reason or True. It is called at least once.
-        seconds: the time limit.
-        pause_seconds: the pause between two calls.
-        extends_on_change: a different result is progress, and restarts the time limit.
+        pending: Returns a true value, such as a reason, while waiting must continue. It is called at least once.
+        seconds: The time limit.
+        pause_seconds: The pause between two calls.
+        extends_on_change: Whether to restart the time limit each time `pending` returns a different value.
 
     Returns:
-        The last result of `pending`, which is true only after a timeout.
+        The last result of `pending`. A true value means that the time limit was reached.
     """
     deadline = time.monotonic() + seconds
     previous: T | None = None
