@@ -1,8 +1,8 @@
 """Storage tiering and recovery for PostgreSQL, MongoDB, Redis and S3.
 
-There is one package per feature; CONTRIBUTING.md lists them, and which may import which. Inside a feature, `plan`
-holds the pure decisions, and `stores` the adapters that only this feature uses. Other packages import only its door:
-`api.py`, and the names that an `__init__.pyi` lists.
+Each feature has its own subpackage. CONTRIBUTING.md lists the subpackages and the imports that are allowed between
+them. Within a feature, `plan` contains logic without I/O, and `stores` contains the code that accesses databases and
+buckets. A feature's public interface is its `api.py` and the names in its `__init__.pyi`.
 
-Applications import this package; only `tiering.tasks` imports Prefect.
+Applications can import this package without Prefect. Only `tiering.tasks` imports Prefect.
 """

@@ -1,4 +1,4 @@
-"""The exception hierarchy. There are three families, one for each way to react.
+"""Tiering's exceptions, in three groups: errors to retry, errors not to retry, and failed verifications of data.
 
     TieringError(operation, subject, cause, hint)
     ├─ TransientError      retry                 StoreUnavailable (TimedOut) · Throttled · LeaseHeld · CommitConflict
@@ -21,18 +21,18 @@ from tiering.model.text import lines
 
 
 class TieringError(Exception):
-    """The base of all errors: what failed, on what, why, and what to do next.
+    """The base class of Tiering's errors. Each error says what failed, why, and what to do next.
 
     The message reads "Cannot OPERATION SUBJECT: CAUSE. HINT: ...".
 
     Args:
-        operation: the operation that failed, such as "copy".
-        subject: its target, such as "market_bars/2024-01-05/g1".
-        cause: the reason, as a complete clause that begins in lower case, without secrets.
-        hint: the remedy as a full sentence; may be empty.
+        operation: The operation that failed, such as "copy".
+        subject: What the operation was applied to, such as a table or a file.
+        cause: The reason, as a complete clause that begins in lower case. It must not contain secrets.
+        hint: What the user can do about the error, as a full sentence. It may be empty.
 
     Attributes:
-        summary: a plain sentence that opens the message, where the cause is in a driver's words; may be empty.
+        summary: An optional plain sentence that opens the message, useful if `cause` quotes a database driver.
     """
 
     summary = ""
@@ -46,7 +46,7 @@ class TieringError(Exception):
         self.hint = hint
 
     def with_summary(self, summary: str) -> Self:
-        """Set the opening sentence, and return this error."""
+        """Set a short summary that is shown at the start of the error message, and return this error."""
         self.summary = summary
         return self
 
@@ -65,21 +65,24 @@ class StoreUnavailable(TransientError):
     """A server is unreachable, or the connection was lost.
 
     Attributes:
-        store: the kind of server, such as "MongoDB", if no connection could be made to it; else empty.
+        store: The kind of server, such as "MongoDB", if connecting to it failed. Otherwise an empty string.
     """
 
     store = ""
 
 
 def store_down(store: str, operation: str, subject: str, detail: str, hint: str) -> StoreUnavailable:
-    """Return the error for a server to which no connection can be made. Drivers name only its host and port."""
+    """Build a StoreUnavailable error that names the kind of server, such as MongoDB, that could not be reached.
+
+    A driver's own error names only the host and port.
+    """
     error = StoreUnavailable(operation, subject, f"{store} is unavailable: {detail}", hint)
     error.store = store
     return error.with_summary(f"Cannot connect to {store}.")
 
 
 class TimedOut(StoreUnavailable):
-    """A store did not respond within the caller's timeout. The request may still take effect."""
+    """A server did not respond within the caller's timeout. The request may still take effect."""
 
 
 class Throttled(TransientError):
@@ -87,11 +90,11 @@ class Throttled(TransientError):
 
 
 class LeaseHeld(TransientError):
-    """Another run is working on this unit now."""
+    """Another process holds the lock or lease that this operation needs. The operation can be retried later."""
 
 
 class CommitConflict(TransientError):
-    """A concurrent writer changed the same row or pointer first; this operation changed nothing."""
+    """Another process changed the same record first, so this operation made no change."""
 
 
 class PermanentError(TieringError):
@@ -103,7 +106,7 @@ class Unsupported(PermanentError):
 
 
 class MissingExtra(PermanentError):
-    """The call needs an extra of `tiering-client` that is not installed."""
+    """The call needs an optional dependency (a pip extra) of the package `tiering-client` that is not installed."""
 
 
 class PolicyError(PermanentError):
@@ -127,7 +130,7 @@ class BadArgument(NotFound):
 
 
 class AlreadyExists(PermanentError):
-    """A write-once object of this name already exists."""
+    """An object with this name already exists, and must not be overwritten."""
 
 
 class SchemaMismatch(PermanentError):
@@ -135,47 +138,59 @@ class SchemaMismatch(PermanentError):
 
 
 class IncompatibleColumns(SchemaMismatch):
-    """A column changed incompatibly with data that is already stored. The unit waits; other units continue."""
+    """A table's column has changed in a way that is incompatible with the rows that are already stored.
+
+    The affected time range is not moved for now, but other time ranges are.
+    """
 
 
 class DuplicateRows(PermanentError):
-    """Rows of a unit share values that must be unique. The unit is quarantined; other units continue."""
+    """The rows of a time range contain duplicates of values that must be unique.
+
+    That time range is quarantined, but other time ranges are still moved.
+    """
 
 
 class UnsupportedValue(PermanentError):
-    """A value would not return from the lake as it is. Its unit is quarantined before it moves."""
+    """A value cannot be stored in Parquet and read back unchanged. Its time range is quarantined instead of moved."""
 
 
 class ValueTooLarge(UnsupportedValue):
-    """A value or row is above the supported size. Its unit is quarantined before it moves; other units continue."""
+    """A value or row is larger than Tiering supports. Its time range is quarantined instead of moved."""
 
 
 class DocumentConflict(PermanentError):
-    """Documents of different tiers cannot be matched without losing data. Every version is kept."""
+    """A MongoDB document has versions in several tiers that cannot be merged without losing data. All are kept."""
 
 
 class RowsRefused(PermanentError):
-    """A constraint or trigger of the owner's table keeps rows from returning to it. They stay where they are."""
+    """A constraint or trigger rejected rows that were being moved back into the application's table.
+
+    The rows stay where they were.
+    """
 
 
 class LedgerVersionMismatch(PermanentError):
-    """The ledger's schema is newer than this program, or is older and could not be migrated."""
+    """Tiering's metadata tables are from a newer release, or are from an older release and could not be migrated."""
 
 
 class StoreFull(PermanentError):
-    """The store is out of disk space or memory."""
+    """A server or the local machine has run out of disk space or memory."""
 
 
 class HeldError(PermanentError):
-    """A legal hold forbids this."""
+    """The operation is refused for safety, for example because of a legal hold or a missing approval."""
 
 
 class NotReconciled(PermanentError):
-    """The stores are at different points in time after a restore or failover. `tiering reconcile` resolves this."""
+    """The databases and buckets are inconsistent after a restore or failover. `tiering reconcile` resolves this."""
 
 
 class NotOwner(PermanentError):
-    """The database is a copy or has been replaced, or a store is another installation's. Nothing may be written."""
+    """Tiering refuses to write, because this PostgreSQL database is not the owner of the buckets or MongoDB data.
+
+    For example, the database is a copy or has been replaced, or a bucket belongs to another installation.
+    """
 
 
 class NoProgress(PermanentError):
@@ -197,12 +212,12 @@ class KeyMissing(PermanentError):
 
 
 class InDeepArchive(PermanentError):
-    """An archived object must be restored before it can be read, which takes hours.
+    """An S3 object is in an archive storage class, and must be restored before it can be read. That takes hours.
 
     Attributes:
-        key: the object's key.
-        is_requested: its restore is in progress.
-        ready_about: when it is expected to be readable, if known.
+        key: The object's key.
+        is_requested: Whether a restore is already in progress.
+        ready_about: When the object is expected to become readable, if known.
     """
 
     def __init__(
@@ -227,7 +242,7 @@ class VerificationError(TieringError):
 
 
 class FingerprintMismatch(VerificationError):
-    """Row count or a column's fingerprint differs between source and copy."""
+    """A copy of some rows differs from its source in the row count or in a column's checksum."""
 
 
 class CorruptCopy(VerificationError):

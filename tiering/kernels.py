@@ -1,6 +1,7 @@
-"""`python -m tiering.kernels`: compile all numba kernels at installation time, on all cores.
+"""Compile all of Tiering's Numba functions in advance, on all cores: `python -m tiering.kernels`.
 
-Otherwise they are compiled on first use, which costs 20 CPU seconds in each process that needs them at that time.
+Run this at installation time. Otherwise the functions are compiled on first use, which costs 20 CPU seconds in each
+process that needs them at that moment.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ from tiering.stores.postgres.copy import decode, encode, hash_kernels, receive
 
 
 def warm_up() -> float:
-    """Compile or load the COPY, hash and sort kernels; return the elapsed seconds."""
+    """Compile the Numba functions for PostgreSQL COPY, hashing and sorting, and return the elapsed seconds.
+
+    Functions that are already compiled are loaded from the cache.
+    """
     started_at = time.monotonic()
     warm_reading()
     warm_writing()
@@ -44,7 +48,7 @@ _SHORT = types.int16[::1]
 
 
 def warm_reading() -> None:
-    """Compile the kernels that decode COPY rows into columns."""
+    """Compile the Numba functions that decode PostgreSQL's binary COPY rows into columns."""
     i8 = _NUMBER
     u1 = _BYTES
     line = _VECTOR
@@ -58,7 +62,7 @@ def warm_reading() -> None:
 
 
 def warm_writing() -> None:
-    """Compile the kernels that encode columns as COPY rows, and those that hash and sort them."""
+    """Compile the Numba functions that encode columns as PostgreSQL COPY rows, and that hash and sort rows."""
     i8 = _NUMBER
     u1 = _BYTES
     line = _VECTOR
@@ -87,7 +91,7 @@ FIELD_KINDS = (Kind.TEXT, Kind.FLOAT8, Kind.INT8, Kind.BOOL, Kind.TIMESTAMPTZ, K
 
 
 def warm_documents() -> None:
-    """Compile the BSON kernels by passing one document through all of them."""
+    """Compile the Numba functions that process BSON, by passing one small document through all of them."""
     document = b"\x10_id\0" + struct.pack("<i", 1)
     document = struct.pack("<i", len(document) + 5) + document + b"\0"
     batch = RawBatch.from_documents(RawBatch.from_bytes(document * 2).take([0]).documents())
@@ -98,26 +102,26 @@ def warm_documents() -> None:
 
 
 def warm_chunking() -> None:
-    """Compile the kernel that splits files into chunks."""
+    """Compile the Numba function that splits files into chunks for backups."""
     assert list(split_chunks([b"x"], gear_table(b""))) == [b"x"]
 
 
 def warm_backup() -> None:
-    """Compile the kernel that receives a base backup."""
+    """Compile the Numba function that receives the data of a PostgreSQL base backup."""
     _compile((receive_payloads, (_VECTOR, _VECTOR, _BYTES)))
 
 
 def warm_erasure() -> None:
-    """Compile the kernel that searches for names."""
+    """Compile the Numba function that searches stored data for the names of erased people."""
     NameIndex([b"x"]).find(np.zeros(1, np.uint8))
 
 
 PARTS = (warm_reading, warm_writing, warm_documents, warm_erasure, warm_chunking, warm_backup)
-"""Slowest first."""
+"""The compilation steps, which run in parallel. The slowest steps are listed first."""
 
 
 def compile_all() -> float:
-    """Compile everything in subprocesses and return the elapsed seconds.
+    """Compile all Numba functions in parallel subprocesses, and return the elapsed seconds.
 
     A multiprocessing pool is not used: its locks need /dev/shm, which some containers lack.
     """

@@ -1,8 +1,10 @@
-"""Run a module like `python -m`, but prefer this project's packages: `python -P tiering/launch.py MODULE …`.
+"""Run a module like `python -m`, but make sure that Tiering's packages are not shadowed by the user's.
 
-Users may have their own `flows` or `tasks` package in the working directory. Python would import that one, and every
-flow run would fail to find ours. Their modules remain importable: `flows.theirs` is found beside our
-`flows.lifecycle`, and the rest of the working directory is searched after the installed packages.
+Usage: `python -P tiering/launch.py MODULE …`.
+
+A user may have a package named `flows` or `tasks` in the working directory. Python would import that package instead of
+Tiering's, and every flow run would fail. The user's modules remain importable: `flows.my_flow` is found beside
+Tiering's `flows.lifecycle`, and the working directory is searched after the installed packages.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ def prefer_our_packages() -> None:
 
 
 def release_package_names() -> None:
-    """Let the next `import tasks` or `import flows` find what a plain Python process would, such as a user's module."""
+    """Undo `prefer_our_packages`, so that the next `import tasks` or `import flows` can find the user's own module."""
     # This file also runs as `__main__`, so there can be two classes of this name.
     sys.meta_path[:] = [finder for finder in sys.meta_path if getattr(finder, "__name__", "") != _OursFirst.__name__]
     for name in [name for name in sys.modules if name.partition(".")[0] in ("tasks", "flows")]:
@@ -46,7 +48,7 @@ def release_package_names() -> None:
 
 
 def command_of(module: str, *arguments: str) -> list[str]:
-    """Build the command that runs a module this way."""
+    """Return the command line that runs `module` through launch.py, so that Tiering's own packages take precedence."""
     return [sys.executable, "-P", os.path.abspath(__file__), module, *arguments]
 
 

@@ -1,7 +1,9 @@
-"""Settings, from the environment and `.env`; no other module interprets either. Load them once and pass them on.
+"""Load Tiering's settings from environment variables and the `.env` file.
+
+No other module interprets these sources. Load the settings once, and pass them to the code that needs them.
 
 This module opens no connection, except to read the Prefect Secret blocks that settings refer to. `stores/opening.py`
-creates the stores from a `Settings`.
+uses the settings to connect to the databases and buckets.
 """
 
 from __future__ import annotations
@@ -35,12 +37,12 @@ ENV_FILE = Path(".env")
 
 _CONFIG = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, defer_build=True)
 _building = threading.Lock()
-"""Most processes need only `Settings`. The other validators are built on first use, which is not thread-safe."""
+"""A lock for building the pydantic validators of the settings classes on first use, which is not thread-safe."""
 
 OfPostgres = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_POSTGRES).text)]
 OfRedis = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_REDIS).text)]
 OptionalUrl = Annotated[SecretStr | None, BeforeValidator(lambda url: url or None)]
-"""An empty variable means that there is no such server, and overrides a line of `.env`."""
+"""The type of an optional server URL. An empty environment variable means no server, even if `.env` sets a URL."""
 
 S3Url = Annotated[str, AfterValidator(check_endpoint)]
 BucketLocation = Annotated[str, AfterValidator(normalize_location)]
@@ -49,7 +51,7 @@ DatabaseKinds = Annotated[str, Field(pattern=r"^((postgresql|mongodb)(, ?(postgr
 
 
 class BackupLocation(BaseSettings):
-    """Where backups are stored: in a directory, at another S3 endpoint, or by default at the lake's endpoint."""
+    """The settings for where backups are stored: a directory, a separate S3 server, or the main S3 server."""
 
     model_config = _CONFIG
 
@@ -111,7 +113,7 @@ class BackupLocation(BaseSettings):
 
 
 class TransferSettings(BaseSettings):
-    """How backups and restores use the backup location."""
+    """The settings for uploading and downloading backups: bandwidth limits, outage timeout and periodic rereading."""
 
     model_config = _CONFIG
 
@@ -151,7 +153,10 @@ class TransferSettings(BaseSettings):
 
 
 class WatchdogSettings(BaseSettings):
-    """The settings of every flow run, also of a drill on a machine that has only the recovery kit."""
+    """The timeout after which a flow run that makes no progress is stopped.
+
+    This setting can be loaded on its own, because a recovery test may run on a machine without any database settings.
+    """
 
     model_config = _CONFIG
 
@@ -166,7 +171,7 @@ class WatchdogSettings(BaseSettings):
 
 
 class Settings(BackupLocation, TransferSettings, WatchdogSettings):
-    """The stores' addresses, and tuning. Each field is read from the variable `TIERING_<NAME>`.
+    """Tiering's main settings, such as database and S3 addresses. Each is read from the variable `TIERING_<NAME>`.
 
     URLs may contain a password, so they are secrets and `str()` does not show them. `make docs` copies the fields'
     descriptions to docs/reference/settings.md.
@@ -468,7 +473,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
 
 
 class RecoverySettings(BackupLocation, TransferSettings):
-    """The settings of a drill or a recovery: the backup location and key, and no access to the primary."""
+    """The settings for restoring backups, such as their location and encryption key. No database URL is required."""
 
     model_config = SettingsConfigDict(env_file=".env")
 
@@ -491,7 +496,7 @@ class RecoverySettings(BackupLocation, TransferSettings):
 
 
 class RegionSettings(BackupLocation):
-    """The addresses of one region's stores. Each is optional: a region may have only a bucket."""
+    """The addresses of one region's databases and buckets. All are optional: a region may have only a bucket."""
 
     hot_pg_url: SecretStr | None = None
     warm_pg_url: SecretStr | None = None
@@ -521,7 +526,7 @@ class RegionSettings(BackupLocation):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Ignore the environment, which describes this region and not the other one."""
+        """Ignore environment variables when loading a region's settings, since they describe the local region."""
         return init_settings, dotenv_settings
 
 
@@ -530,7 +535,10 @@ class _RegionKey(RegionSettings):
 
 
 class ServerSettings(BaseSettings):
-    """Where the embedded servers' programs come from, where they are installed, and the memory of Redis."""
+    """The settings for the local PostgreSQL, MongoDB and Redis servers that Tiering can install and run.
+
+    They cover the download source, the installation directory and Redis's memory limit.
+    """
 
     model_config = _CONFIG | SettingsConfigDict(env_ignore_empty=True)
 
@@ -594,24 +602,27 @@ AnySettings = TypeVar("AnySettings", Settings, RecoverySettings, RegionSettings,
 
 
 def load_server_settings() -> ServerSettings:
-    """Read the installer's settings from the environment, then `.env`.
+    """Read the settings for installing the local database servers from the environment and `.env`.
 
     Raises:
-        SettingsError: a variable is malformed; the message names it.
+        SettingsError: A variable is malformed. The message names the variable.
     """
     return _load_model(ServerSettings, None, "Correct the variable (docs/reference/settings.md).")
 
 
 def load_watchdog_settings() -> WatchdogSettings:
-    """Read the watchdog's settings like `load_server_settings`."""
+    """Read the timeout for flow runs that make no progress from the environment and `.env`."""
     return _load_model(WatchdogSettings, None, "Correct the variable (docs/reference/settings.md).")
 
 
 def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettings | None:
-    """Read a region's settings: this region's from `own`, another's from `.env.<name>`; None if that file is missing.
+    """Return the settings of the region `name`.
+
+    If it is the local region (`is_own`), they are taken from `own`. Otherwise they are read from the file
+    `.env.<name>`, and the result is None if that file does not exist.
 
     Raises:
-        SettingsError: a line is malformed; the message names it.
+        SettingsError: A setting is malformed. The message names the setting.
     """
     if is_own:
         values = {key: getattr(own, key) for key in RegionSettings.model_fields}
@@ -622,7 +633,7 @@ def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettin
 
 
 def read_region_backup_key(own: Settings, name: str) -> SecretStr | None:
-    """Read the backup keys in another region's file; None if it has none."""
+    """Read another region's backup encryption keys from the file `.env.<name>`. Return None if they are not set."""
     file = own.regions_dir / f"{ENV_FILE}.{name}"
     region = _load_model(_RegionKey, file, f"Correct {file} (docs/optional/regions.md).")
     assert isinstance(region, _RegionKey)
@@ -630,10 +641,10 @@ def read_region_backup_key(own: Settings, name: str) -> SecretStr | None:
 
 
 def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
-    """Read the settings of a recovery, from the same sources as `load_settings`.
+    """Read the settings that are needed to restore backups from the environment and `.env`.
 
     Raises:
-        SettingsError: a variable is missing or malformed; the message names it.
+        SettingsError: A variable is missing or malformed. The message names the variable.
     """
     hint = (
         "A restore needs the backup key and location (the recovery kit). Set TIERING_BACKUP_KEY. Also set either "
@@ -644,10 +655,12 @@ def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
 
 
 def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
-    """Read another backup location from a file alone. The lake's endpoint and the bucket's name default to `own`.
+    """Read the settings of another backup location from a file in `.env` format, ignoring the environment.
+
+    If the file omits the main S3 server or the backup bucket's name, those settings are taken from `own`.
 
     Raises:
-        SettingsError: the file is missing or malformed, or names no location.
+        SettingsError: The file is missing or malformed, or does not set a backup location.
     """
     hint = "Pass a file in `.env` format that sets TIERING_BACKUP_DIR, TIERING_BACKUP_S3_URL or TIERING_BACKUP_BUCKET."
     if not file.is_file():
@@ -661,13 +674,13 @@ def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
 
 
 def load_settings(env_file: Path | None = None, **defaults: str) -> Settings:
-    """Read the environment, then `.env` (or `env_file`), then `defaults`.
+    """Load Tiering's settings. Environment variables override `.env` (or `env_file`), which overrides `defaults`.
 
-    The shipped policy file is the default only in a directory that has a `.env` and no policy file. Elsewhere there is
-    no default: a user with a custom policy who runs from another directory must not lose data to the shipped ages.
+    If no policy file is configured or present, the built-in policy is used, but only if the `.env` file exists. A user
+    who runs Tiering from the wrong directory therefore cannot lose data to the built-in retention periods.
 
     Raises:
-        SettingsError: a variable is missing or malformed; the message names it.
+        SettingsError: A variable is missing or malformed. The message names the variable.
     """
     hint = "Run `tiering up`, or set the variables (docs/reference/settings.md)."
     settings = _load_model(Settings, env_file, hint, **defaults)
@@ -678,7 +691,7 @@ def load_settings(env_file: Path | None = None, **defaults: str) -> Settings:
 
 
 def find_policies(project: Path = Path()) -> Path:
-    """Return the path of the project directory's policy file, or else of the shipped one."""
+    """Return the path of `deployments/policies.yaml` in `project` if it exists, or else of the built-in policy file."""
     default: Path = Settings.model_fields["policies"].default
     return project / default if (project / default).exists() else Path(PROJECT, default)
 
@@ -691,10 +704,10 @@ def configured_policies(env_file: Path | None = None, project: Path = Path()) ->
 
 
 def read_policies(file: Path) -> str:
-    """Read a policy file.
+    """Return the text of a policy file.
 
     Raises:
-        PolicyError: it is missing, or not UTF-8.
+        PolicyError: The file is missing or unreadable, or is not UTF-8.
     """
     try:
         return read_text(file)
@@ -750,7 +763,10 @@ def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str, **def
 
 @lru_cache(maxsize=16)
 def _validate(kind: type[BaseSettings], lines: EnvFile, **values: Any) -> BaseSettings:
-    """Cached, because every task loads the settings, and pydantic-settings takes longer than a small task."""
+    """Build and validate a settings object of the class `kind`, and cache the result.
+
+    Every Prefect task loads the settings, and pydantic-settings would take longer than a small task itself.
+    """
     with _building:
         kind.model_rebuild()
     return kind(_env_file=lines.file, **values)
@@ -761,7 +777,7 @@ def _exported_variables() -> dict[str, str]:
 
 
 def is_instance_metadata_disabled() -> bool:
-    """Return whether botocore is told not to ask the machine for its AWS role."""
+    """Return whether AWS_EC2_METADATA_DISABLED stops botocore from asking EC2 for the machine's credentials."""
     return os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
 
 
@@ -776,18 +792,18 @@ def read_variables(env_file: Path | None = None) -> tuple[dict[str, str], dict[s
 
 
 def is_plain_setting(variable: str) -> bool:
-    """Return whether a variable is a setting that holds no secret."""
+    """Return whether `variable`, such as TIERING_S3_REGION, is a known Tiering setting that is not a secret."""
     field = (ServerSettings.model_fields | Settings.model_fields).get(variable.removeprefix("TIERING_").lower())
     return field is not None and "SecretStr" not in str(field.annotation)
 
 
 def read_block(variable: str, reference: str, env_file: Path | None = None) -> str:
-    """Read the Secret block that a variable refers to as `{{ prefect.blocks.secret.NAME }}`.
+    """Return the value of the Prefect Secret block that a setting refers to as `{{ prefect.blocks.secret.NAME }}`.
 
     Raises:
-        SettingsError: the reference is malformed, no Prefect server is configured, or it has no such block.
-        StoreUnavailable: the server is unreachable.
-        AccessDenied: it refuses the login.
+        SettingsError: The reference is malformed, no Prefect server is configured, or the block does not exist.
+        StoreUnavailable: The Prefect server is unreachable.
+        AccessDenied: The Prefect server rejects the credentials.
     """
     match = prefect_api.BLOCK.fullmatch(reference.strip())
     if not match or is_plain_setting(variable):
@@ -819,7 +835,7 @@ def load_prefect_server(env_file: Path | None = None) -> prefect_api.PrefectServ
 
 
 def require_prefect_server() -> prefect_api.PrefectServer:
-    """Like `load_prefect_server`, but raise SettingsError if there is none."""
+    """Return a client for the configured Prefect server. Raises SettingsError if PREFECT_API_URL is not set."""
     if (server := load_prefect_server()) is None:
         hint = (
             "Set the variable in the environment, in `.env` or in Prefect's profile. To start a local Prefect server "
@@ -830,10 +846,12 @@ def require_prefect_server() -> prefect_api.PrefectServer:
 
 
 def load_url(variable: str) -> SecretStr:
-    """Read a URL from the environment or `.env`; on a command line, other users could see its password.
+    """Read a URL from the environment variable `variable`, or from `.env`.
+
+    This keeps the URL's password off the command line, where other users could see it.
 
     Raises:
-        SettingsError: it is not set.
+        SettingsError: The variable is not set.
     """
     url = os.environ.get(variable) or EnvFile(ENV_FILE).read(variable.upper(), "")
     if not url:

@@ -1,7 +1,7 @@
-"""Tiering's tasks for your own Prefect flows: load a file, check the data's quality, and move the data between tiers.
+"""Prefect tasks for use in your own flows: load a file, check the data's quality, and move data between tiers.
 
-The code is in the top-level folder `tasks/`. Your project may have its own `tasks.py` or `tasks/`, so this module never
-imports that name. It uses the folder as its own package directory instead, and loads `tasks/public.py` from there.
+The tasks are defined in Tiering's top-level folder `tasks/`. Your project may have its own module named `tasks`, so
+this module does not import that name. Instead, it sets its `__path__` to the folder, and loads `public.py` from there.
 """
 
 import os
