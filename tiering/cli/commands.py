@@ -187,7 +187,7 @@ _ADVICE = {
     ),
     ("version",): "Run `tiering --version`.",
 }
-"""Hints for commands that users may try but that do not exist, such as `tiering start`."""
+"""Hints for commands that users may try but that do not exist, such as "start"."""
 NAME_WIDTH = 10
 EXAMPLES = "\n\n\b\nExamples:\n"
 """Separates description and examples in a command's help. The help formatter does not rewrap a paragraph after \\b."""

@@ -1,4 +1,4 @@
-"""Run `tiering delete`: remove the rows that a condition selects from all storage tiers, one time range at a time.
+"""The `delete` command: remove the rows that a condition selects from all storage tiers, one time range at a time.
 
 A query finds the keys once, and only rows with those keys are deleted. The application may change a row between the
 query and its deletion. To notice that, this module hashes the rows that are still writable, repeats the query for them,

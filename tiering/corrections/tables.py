@@ -23,6 +23,7 @@ from tiering.lifecycle import (
     CorrectionRequest,
     MoveContext,
     UnitSelection,
+    drop_stage_table,
     fingerprint_relation,
     install_dataset,
     require_equal_fingerprints,
@@ -127,7 +128,7 @@ class TableDeletion(DeletionEffects):
         record = rewrite(context, target, old_copy, deleted_rows)
         if record is None:
             with deleted_rows.transaction(is_paced=False) as connection:
-                partitions.drop(connection, deleted_rows.table)
+                drop_stage_table(connection, deleted_rows.table)
             return None
         return record, _copy_to_trash(context, deleted_rows.table)
 
@@ -187,7 +188,7 @@ def commit_table_rewrite(
     """Commit the new copy that a delete or an update has written, and record the size of the saved old rows."""
     with context.hot_transaction(ledger) as hot:
         trash.set_size(ledger, "hot", trash_table, partitions.size_bytes(hot, trash_table))
-    partitions.drop(ledger, partitions.stage_table(context.unit, "late"))
+    drop_stage_table(ledger, partitions.stage_table(context.unit, "late"))
     return replace_unit_copy(context, ledger, old_copy)
 
 

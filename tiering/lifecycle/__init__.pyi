@@ -65,6 +65,7 @@ from .steps import GroupOutcome as GroupOutcome
 from .steps import UnitsFailed as UnitsFailed
 from .steps import run_step as run_step
 from .stores.mark_holders import MARKS_PREFIX as MARKS_PREFIX
+from .stores.stage_tables import drop_stage_table as drop_stage_table
 from .stores.table_space import list_leaf_tables as list_leaf_tables
 from .stores.table_space import read_row_estimate as read_row_estimate
 from .stores.table_space import sample_table as sample_table

@@ -97,7 +97,7 @@ class MoveDetails(DetailsRecord):
     is_copied_at_check: bool | None = None
     """Whether the check step already made the copy. The copy step clears this, so that a retry copies again."""
     resume_state: State | None = None
-    """The state in which a move that failed a check continues, once the user has run `tiering release`."""
+    """The state in which a move that failed a check continues, once the user has run `tiering release UNIT`."""
     is_unequal: bool = False
     """Whether the move was stopped (quarantined) because the new copy differs from its source."""
     superseded: SupersededCopy | None = None

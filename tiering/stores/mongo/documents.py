@@ -107,7 +107,7 @@ class MongoDatabase:
         return bool(self.url.get_secret_value())
 
     def __repr__(self) -> str:
-        return f"Documents({self.name})"
+        return f"MongoDatabase({self.name})"
 
     @property
     def database(self) -> Database[dict[str, Any]]:
