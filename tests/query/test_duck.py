@@ -5,12 +5,13 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import duckdb
 import pytest
 from pydantic import SecretStr
 
 from tests.support.iceberg_reader import require_extension_wheels
 from tiering import errors
-from tiering.query.stores.duck import _extension_path, duckdb_connection
+from tiering.query.stores.duck import _extension_path, create_probe, duckdb_connection, run_select
 from tiering.stores.objects.s3 import S3Objects
 
 pytestmark = pytest.mark.slow
@@ -33,6 +34,21 @@ def test_operators_mean_the_same_in_every_version() -> None:
     assert row == (False, None, None, [2])
 
 
+@pytest.mark.parametrize(
+    "call",
+    ["sqrt(-1)", "ln(0)", "log(-2)", "log(1, 2)", "log(2, 0)", "log2(0)", "acos(2)", "atanh(-2)", "cot(0)", "gamma(0)"],
+)
+def test_an_undefined_argument_is_an_error_in_every_version(call: str) -> None:
+    with duckdb_connection(None) as engine, pytest.raises(duckdb.Error, match=r"undefined|cannot take|zero|range"):
+        engine.execute(f"SELECT 1 WHERE {call} > 100").fetchall()
+
+
+def test_functions_keep_their_values_in_every_version() -> None:
+    calls = "sqrt(2.25), sqrt('4'), sqrt(NULL), log(100), log(2, 8), isnan(acos('nan')), 1 / 0"
+    with duckdb_connection(None) as engine:
+        assert engine.execute(f"SELECT {calls}").fetchone() == (1.5, 2, None, 2, 3, True, float("inf"))
+
+
 def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     require_extension_wheels()
     genuine = _extension_path("avro")
@@ -52,3 +68,16 @@ def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.Monke
                 duckdb_connection(NOWHERE, extensions=["avro"])
     for _ in range(2):
         duckdb_connection(NOWHERE, extensions=["httpfs", "avro"]).close()
+
+
+def test_a_probe_notes_only_its_evaluation_and_leaves_the_result_lazy() -> None:
+    with duckdb_connection(None) as engine:
+        probe, is_evaluated = create_probe(engine, "probe")
+        statement = f"SELECT sum(coalesce(nullif(range, {{}}), {probe})) FROM range(5000)"
+        run_select(engine, statement.format(-1)).to_arrow_table()
+        assert not is_evaluated()
+        # DuckDB evaluates a materialized relation at once, and keeps all its rows in memory.
+        relation = engine.sql(statement.format(4000))
+        assert relation.type == "QUERY_RELATION"
+        relation.fetchall()
+        assert is_evaluated()

@@ -169,3 +169,10 @@ def test_a_workbook_keeps_every_character_and_digit(site):
         assert (ran.code, limit in ran.err) == (2, True), ran.err
     assert path.read_bytes() == before
     assert not list(site.directory.glob(".a.xlsx*"))
+
+
+@pytest.mark.slow
+def test_repeated_column_names_are_kept(site):
+    statement = 'SELECT a.close, b.close, a.volume AS "Close" FROM market_bars a JOIN market_bars b USING (ts)'
+    assert site.ok("query", statement, "--json").json["columns"] == ["close", "close", "Close"]
+    assert read_csv(as_process(site, "query", statement, "--out", "-").stdout) == [["close", "close", "Close"]]

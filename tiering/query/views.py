@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -27,19 +27,14 @@ class DatasetView:
     scan: DatasetScan
     need: DatasetNeed
     _replaced: dict[str, str] = field(default_factory=dict)
+    _note_null: str = field(init=False)
+    _has_met_null: Callable[[], bool] = field(init=False)
 
     def __post_init__(self) -> None:
         self.engine.execute(f"ALTER VIEW {quote_identifier(self.scan.dataset.name)} RENAME TO {self.stored_view}")
-        self.engine.execute(f"CREATE TEMP SEQUENCE {self._sequence}")
+        name = f"nulls_{self.scan.dataset.name.encode().hex()}"  # `nextval` cannot take every quoted name
+        self._note_null, self._has_met_null = duck.create_probe(self.engine, name)
         self._define()
-
-    @property
-    def _sequence(self) -> str:
-        return f"nulls_{self.scan.dataset.name.encode().hex()}"  # `nextval` cannot take every quoted name
-
-    @property
-    def _count_null(self) -> str:
-        return f"nextval('{self._sequence}')"
 
     @property
     def stored_view(self) -> str:
@@ -53,11 +48,11 @@ class DatasetView:
 
     def _define(self) -> None:
         values = {c.name: self._replaced.get(c.name, quote_identifier(c.name)) for c in self.scan.visible_columns}
-        # A sequence counts the NULLs that the statement meets. If there are none, `_exact` is not read, which
+        # A probe notes whether the statement meets a NULL. If it does not, `_exact` is not read, which
         # would cost a request for each lake file. The time column stays plain, so that filters on it reach the files.
         for column in self._lossy_columns() - {self.scan.dataset.time_column}:
-            value = values[column]  # with `THEN NULL`, DuckDB 2 would optimize the counting away
-            values[column] = f"coalesce({value}, CASE WHEN {self._count_null} < 0 THEN {value} END)"
+            value = values[column]  # with `THEN NULL`, DuckDB 2 would optimize the probe away
+            values[column] = f"coalesce({value}, CASE WHEN {self._note_null} < 0 THEN {value} END)"
         select_items = [f"{value} AS {quote_identifier(column)}" for column, value in values.items()]
         select_items += [EXACT_COLUMN] if self.need.wants_exact else []
         name = quote_identifier(self.scan.dataset.name)
@@ -134,7 +129,7 @@ class DatasetView:
         """
         dataset = self.scan.dataset
         columns = self._lossy_columns()
-        has_nulls = self.engine.execute(f"SELECT {self._count_null} > 1").fetchall()[0][0]
+        has_nulls = self._has_met_null()
         if not has_nulls and dataset.time_column not in columns:
             return
         # A row with such a time has no unit.

@@ -25,7 +25,7 @@ INEXACT_QUOTIENT = (
 )
 ZERO_DIVISOR = "Division by zero gives infinity, NaN or NULL in DuckDB, not an error. Write `nullif(divisor, 0)`."
 ROW_COMPARISON = "A comparison of rows treats NULL as the greatest value in DuckDB. Compare the columns one by one."
-REGEX_MATCH = "`~` and `!~` match the whole text in DuckDB. Write `regexp_matches(text, pattern)`."
+REGEX_MATCH = "`~` and `!~` match the whole text in DuckDB. Write `regexp_matches(text, pattern)`; for `~*`, add `'i'`."
 SIMILAR_TO = "SIMILAR TO takes a regular expression in DuckDB, without `%` and `_`. Write LIKE or `regexp_full_match`."
 LIKE_ESCAPE = "A backslash in a LIKE pattern escapes nothing in DuckDB. Add `ESCAPE '\\'`."
 NUMERIC_CAST = "A cast to NUMERIC rounds to 3 decimal places in DuckDB. To keep more, write `::numeric(38, 10)`."

@@ -11,7 +11,8 @@ import hashlib
 import importlib.util
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,16 @@ _VERSION_1_SETTINGS = (
 )
 """Settings that make DuckDB 2 behave like DuckDB 1.5 for `~`, `1 % 0`, `x -> x + 1` and file read-ahead."""
 
+_UNDEFINED_ARGUMENTS = {
+    "sqrt": "x < 0",
+    **dict.fromkeys(("ln", "log2", "log10"), "x <= 0"),
+    **dict.fromkeys(("acos", "asin", "atanh"), "abs(x) > 1 AND NOT isnan(x)"),
+    **dict.fromkeys(("sin", "cos", "tan"), "isinf(x)"),
+    **dict.fromkeys(("gamma", "lgamma"), "x = 0"),
+    "cot": "x = 0 OR isinf(x)",
+}
+"""The arguments for which DuckDB 1.5 raises an error, and DuckDB 2 would return NaN or infinity."""
+
 SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
 COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
 _S3_HINT = "Check that the S3 server is running. To test the connection to it, run `tiering doctor`."
@@ -91,9 +102,8 @@ def duckdb_connection(
             connection.execute(f"SET TimeZone = 'UTC'; {SESSION_SETTINGS}")
             # Any SELECT can read settings. DuckDB cannot use a proxy URL with a password anyway.
             connection.execute("SET http_proxy = regexp_replace(current_setting('http_proxy'), '.*@.*', '')")
-            for setting in () if IS_VERSION_1 else _VERSION_1_SETTINGS:
-                with suppress(duckdb.CatalogException):  # a later version may remove a deprecated setting
-                    connection.execute(f"SET {setting}")
+            if not IS_VERSION_1:
+                _imitate_version_1(connection)
         if objects is not None:
             connect_to_lake(connection, objects, extensions)
     except BaseException:
@@ -148,6 +158,21 @@ def connect_to_lake(
                 connection.execute(f"SET {name} = ''")
             _create_secret(connection, objects, keys)
         connection.execute("SET VARIABLE has_lake = true")
+
+
+def _imitate_version_1(connection: duckdb.DuckDBPyConnection) -> None:
+    """Make DuckDB 2 give the answers of DuckDB 1.5."""
+    for setting in _VERSION_1_SETTINGS:
+        with suppress(duckdb.CatalogException):  # a later version may remove a deprecated setting
+            connection.execute(f"SET {setting}")
+    # NaN is greater than any number, so a filter such as `sqrt(x) > 100` would select the negative values. The setting
+    # `ieee_floating_point_ops` restores the errors too, but it also changes the result of a division by zero.
+    for name, condition in _UNDEFINED_ARGUMENTS.items():
+        test = re.sub(r"\bx\b", "x::DOUBLE", condition)
+        problem = f"error('{name} is undefined for ' || x::DOUBLE)"
+        connection.execute(f"CREATE MACRO {name}(x) AS CASE WHEN {test} THEN {problem} ELSE system.main.{name}(x) END")
+    quotient = "CASE WHEN b::DOUBLE = 1 THEN error('log is undefined for base 1') ELSE log10(x) / log10(b) END"
+    connection.execute(f"CREATE MACRO log(x) AS log10(x), (b, x) AS {quotient}")
 
 
 @functools.cache
@@ -209,6 +234,23 @@ def run_select(connection: duckdb.DuckDBPyConnection, statement: str, parameters
     In DuckDB 2, `execute` keeps the whole result in memory. In DuckDB 1.5, `sql` does so if there are parameters.
     """
     return connection.execute(statement, parameters) if IS_VERSION_1 else connection.sql(statement, params=parameters)
+
+
+def create_probe(connection: duckdb.DuckDBPyConnection, name: str) -> tuple[str, Callable[[], bool]]:
+    """Return a SQL expression with a positive value, and a function that says whether DuckDB has evaluated it."""
+    if IS_VERSION_1:
+        connection.execute(f"CREATE TEMP SEQUENCE {name}")
+        return f"nextval('{name}')", lambda: bool(connection.execute(f"SELECT nextval('{name}') > 1").fetchall()[0][0])
+    # If a statement uses a sequence, DuckDB 2 keeps its whole result in memory and renames repeated columns.
+    called = threading.Event()
+
+    def note_call(ones: object) -> object:
+        called.set()
+        return ones
+
+    options: dict[str, Any] = {"parameters": ["INTEGER"], "return_type": "INTEGER", "type": "arrow"}
+    connection.create_function(name, note_call, side_effects=True, **options)
+    return f"{name}(1)", called.is_set
 
 
 def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
