@@ -235,13 +235,13 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
     """
     if not isinstance(lease, MoveRecord):
         raise lease
-    # A delete has opened this move since the caller planned. Only that delete knows which rows to remove.
+    # A correction has opened this move since the caller planned. Only that command knows which rows to change.
     if lease.is_correction and lease.state in OPEN_STATES:
         raise errors.LeaseHeld(
             "move",
             str(lease.unit),
-            "rows are being deleted from this time range",
-            "Run the command again when the delete has finished.",
+            "rows of this time range are being deleted, updated or converted",
+            "Run the command again when that has finished.",
         )
     if lease.state is State.QUARANTINED and lease.details.is_unequal:
         raise errors.VerificationError("verify", str(lease.unit), lease.problem)

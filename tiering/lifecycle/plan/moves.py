@@ -315,7 +315,7 @@ def _resume_open_move(
 ) -> Move | tuple[Reason, ...]:
     state = case.home.move_state
     if step is Transition.CORRECTION:
-        return (Reason("moving", "a delete was interrupted; the next run cancels its move", case.clock.now),)
+        return (Reason("moving", "a correction was interrupted; the next run cancels its move", case.clock.now),)
     if step is Transition.EXPIRE and case.home.hold:
         return (_hold_reason(case.home), Reason("moving", f"{step} stopped at {state} by the hold"))
     if step is Transition.EXPIRE and not case.is_due(case.policy.retention):
