@@ -28,9 +28,18 @@ PLACES = {"tiering": os.path.dirname(_PACKAGE), "tasks": PROJECT, "flows": PROJE
 class _OursFirst:
     """An import finder that runs before Python's own and resolves only this project's packages."""
 
-    @staticmethod
-    def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        return PathFinder.find_spec(name, [PLACES[name]]) if path is None and name in PLACES else None
+    shared_names: tuple[str, ...] = ()
+
+    @classmethod
+    def find_spec(cls, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        ours = PathFinder.find_spec(name, [PLACES[name]]) if path is None and name in PLACES else None
+        if ours is None or name not in cls.shared_names:
+            return ours
+        theirs = PathFinder.find_spec(name, [entry for entry in sys.path if os.path.abspath(entry) != PROJECT])
+        if theirs is None or theirs.origin is None:
+            return ours
+        theirs.submodule_search_locations = [os.path.join(PROJECT, name), *(theirs.submodule_search_locations or ())]
+        return theirs
 
 
 def prefer_our_packages() -> None:
@@ -39,11 +48,14 @@ def prefer_our_packages() -> None:
         sys.meta_path.insert(0, _OursFirst)
 
 
-def release_package_names() -> None:
-    """Undo `prefer_our_packages`, so that the next `import tasks` or `import flows` can find the user's own module."""
-    # This file also runs as `__main__`, so there can be two classes of this name.
-    sys.meta_path[:] = [finder for finder in sys.meta_path if getattr(finder, "__name__", "") != _OursFirst.__name__]
-    for name in [name for name in sys.modules if name.partition(".")[0] in ("tasks", "flows")]:
+def share_package_names() -> None:
+    """Make `tasks` and `flows` the user's own modules, if there are any, with Tiering's modules as their submodules.
+
+    For example, both `from tasks import my_task` and `from tasks.public import load_file` then work.
+    """
+    prefer_our_packages()
+    _OursFirst.shared_names = ("tasks", "flows")
+    for name in [name for name in sys.modules if name.partition(".")[0] in _OursFirst.shared_names]:
         del sys.modules[name]
 
 

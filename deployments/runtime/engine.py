@@ -23,7 +23,7 @@ import sys
 import time
 from typing import NoReturn
 
-from tiering.launch import PROJECT, command_of, release_package_names
+from tiering.launch import PROJECT, command_of, share_package_names
 
 SOCKET = "engine.sock"
 APPLY = "--apply"
@@ -206,7 +206,7 @@ def run_flow() -> None:
     # Our entrypoints look like `flows.sweep.sweep`. Any other flow may import its own `tasks` or `flows`.
     module = str(deployment["entrypoint"]).rpartition(".")[0]
     if not (module.startswith("flows.") and os.path.exists(f"{PROJECT}/{module.replace('.', '/')}.py")):
-        release_package_names()
+        share_package_names()
     sys.argv = ["prefect.engine"]
     sys.modules.pop("prefect.engine", None)
     runpy.run_module("prefect.engine", run_name="__main__", alter_sys=True)

@@ -17,7 +17,7 @@ from prefect.task_runners import ThreadPoolTaskRunner
 import tasks.logs
 import tasks.public
 import tiering.tasks
-from tests.flows.manual_example import BARS_CSV, COMMAND, EXAMPLE, PREFER_OURS, PRINTED
+from tests.flows.manual_example import BARS_CSV, COMMAND, EXAMPLE, PRINTED, SHARE_NAMES
 from tests.flows.workers import ENDS
 from tests.support.setups.flow_runs import PROJECT, refuse_unit, states
 from tests.support.setups.table_dataset import NOW, days_ago
@@ -83,9 +83,21 @@ def test_example_with_the_earlier_import_runs_beside_a_package_named_tasks(world
     (tmp_path / "ingest.py").write_text(example)
     assert "No module named 'tasks.public'" in run_program(command, tmp_path, variables).stderr
 
-    (tmp_path / "ingest.py").write_text(f"{PREFER_OURS}import tasks.mine\n{example}")
+    prefer_ours = "from tiering.launch import prefer_our_packages\nprefer_our_packages()\n"
+    (tmp_path / "ingest.py").write_text(f"{prefer_ours}import tasks.mine\n{example}")
     done = run_program(command, tmp_path, variables)
     assert (done.returncode, done.stdout) == (0, PRINTED), done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", OWN_MODULES)
+def test_a_script_imports_our_flows_and_the_users_own_tasks(tmp_path, file):
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text("OWNER = 'user'")
+    imports = f"from {OWN_MODULES[file]} import OWNER\nfrom flows.lifecycle import hot_to_warm"
+    program = f"{SHARE_NAMES}{imports}\nprint(OWNER, hot_to_warm.name)"
+    done = run_program([sys.executable, "-S", "-c", program], tmp_path, os.environ | LIKE_A_WHEEL)
+    assert done.stdout == "user hot-to-warm\n", done.stderr
 
 
 def test_both_imports_offer_the_same_tasks():
@@ -131,7 +143,9 @@ def test_a_task_is_unpickled_beside_the_users_own_as_on_a_dask_worker(tmp_path):
 def test_example_runs_as_a_deployment_beside_the_users_own_tasks(world, processes, fork_server, tmp_path, is_forked):
     (tmp_path / "flows").mkdir()
     (tmp_path / "flows" / "__init__.py").write_text("NAME = 'bars.csv'")
-    (tmp_path / "flows" / "ingest.py").write_text(f"from tasks import OWNER\nfrom flows import NAME\n{EXAMPLE}")
+    own_imports = "from tasks import OWNER\nfrom flows import NAME"
+    released_imports = "from tasks.public import Verdict\nfrom flows.lifecycle import hot_to_warm"
+    (tmp_path / "flows" / "ingest.py").write_text(f"{own_imports}\n{released_imports}\n{EXAMPLE}")
     (tmp_path / "tasks.py").write_text("OWNER = 'user'")
     (tmp_path / "bars.csv").write_text(BARS_CSV)
     deployment = processes.client.create_deployment(
