@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,6 +52,25 @@ class Platform(Protocol):
     @abstractmethod
     def erasure_limits(self, stores: Stores, names: Collection[str]) -> list[str]:
         """Return messages about the data in TradingAgents-CN that erasing the people with these IDs does not remove."""
+
+    @abstractmethod
+    def name_collections(self, stores: Stores) -> dict[str, str]:
+        """Map the names by which a query may refer to a copied collection to its `database.collection`."""
+
+    @abstractmethod
+    def read_collection(
+        self,
+        stores: Stores,
+        namespace: str,
+        is_wanted: Callable[[datetime], bool],
+        warn: Callable[[str], None],
+        *,
+        has_documents: bool,
+    ) -> Iterator[list[dict[str, Any]]]:
+        """For a query: yield batches of a copied collection's rows, with the columns of query/collections.py.
+
+        Only rows whose time `is_wanted` are read. Without `has_documents`, their column `document` is None.
+        """
 
     @abstractmethod
     def lock_out_trims(self, server: MongoServer, ledger_url: SecretStr) -> AbstractContextManager[None]:

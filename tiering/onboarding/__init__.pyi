@@ -6,6 +6,8 @@ from .buckets import used_buckets as used_buckets
 from .existing_policy import ExistingPolicy as ExistingPolicy
 from .init import inspect_databases as inspect_databases
 from .install import install_policy as install_policy
+from .plan.time_columns import TimeColumn as TimeColumn
+from .stores.sampling import infer_time_field as infer_time_field
 from .uninstall import find_uninstall_obstacles as find_uninstall_obstacles
 from .uninstall import is_installed as is_installed
 from .uninstall import run_uninstall as run_uninstall

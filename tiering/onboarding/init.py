@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any
 
 from pydantic import SecretStr
 
@@ -22,7 +21,7 @@ from tiering.lifecycle.documents import survey_collections
 from tiering.lifecycle.plan import CopyProfile, plan_columns, refuse_taken_names
 from tiering.lifecycle.schema import find_problems, table_layout_of
 from tiering.lifecycle.space import read_table_profile, size_documents, size_table_rows
-from tiering.model import Dataset, Span, TimeFormat
+from tiering.model import Dataset, Span
 from tiering.model.document_time import TimeField, time_field
 from tiering.model.text import abbreviate
 from tiering.onboarding.children import find_chains, find_referring_tables
@@ -206,9 +205,9 @@ class _Inspection:
         candidate.findings += _obstacle_findings(find_type_obstacles(server, candidate.name, options))
         if candidate.findings:
             return
-        documents = sampling.sample_documents(server, candidate.name)
+        documents = sampling.sample_documents(server.collection(candidate.name))
         indexes = server.indexes(candidate.name)
-        fields = list(_time_fields(documents, {name for index in indexes for name in index["key"]}))
+        fields = list(time_columns.find_time_fields(documents, {name for index in indexes for name in index["key"]}))
         if candidate.name not in self.stated_times:
             fields = time_columns.shortlist_fields(fields)
         if not (column := self._choose_time(candidate, fields)):
@@ -427,28 +426,3 @@ def _unique_index_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
             "value."
         )
         yield CandidateFinding(f"unique indexes will not cover rows that have moved: {', '.join(names)}", remedy)
-
-
-def _time_fields(documents: Sequence[Mapping[str, Any]], indexed_fields: Collection[str]) -> Iterator[TimeColumn]:
-    """Yield the fields that hold a time in at least half of the documents, each with its best-fitting format."""
-    for name, count in sorted(Counter(name for document in documents for name in document).items()):
-        if 2 * count < len(documents):
-            continue
-        values = [document.get(name) for document in documents]
-        epoch = time_columns.epoch_format(values)
-        readings = [
-            TimeField(name, time_format) for time_format in (TimeFormat.DATE, epoch, TimeFormat.ISO) if time_format
-        ]
-        readings += [TimeField(name, TimeFormat.ISO, "UTC"), TimeField(name, TimeFormat.OBJECT_ID)]
-        dated_counts = {}
-        for reading in readings:
-            dated_counts[reading] = sum(reading.micros(value) is not None for value in values)
-        best_reading = max(dated_counts, key=dated_counts.__getitem__)
-        if 2 * dated_counts[best_reading] >= len(documents):
-            yield TimeColumn(
-                name,
-                [micros / 1e6 if micros else None for micros in map(best_reading.micros, values)],
-                best_reading.format,
-                needs_zone=bool(best_reading.zone),
-                is_indexed=name in indexed_fields,
-            )

@@ -74,15 +74,16 @@ def _read_window(namespace: object, body: object, at: PolicyKey) -> HotWindow:
         namespace=namespace,
         time=time,
         length=(at / "window").read_span(fields["window"]),
-        series=_read_field_paths(fields.get("series", []), at / "series"),
-        lookups=_read_field_paths(fields.get("lookups", []), at / "lookups"),
+        series=read_field_paths(fields.get("series", []), at / "series"),
+        lookups=read_field_paths(fields.get("lookups", []), at / "lookups"),
         keep=int(keep_count),
         unused=(at / "unused").read_span(fields.get("unused", "7d")),
-        subject=_read_field_paths(fields.get("subject", "user_id"), at / "subject"),
+        subject=read_field_paths(fields.get("subject", "user_id"), at / "subject"),
     )
 
 
-def _read_field_paths(value: object, at: PolicyKey) -> tuple[str, ...]:
+def read_field_paths(value: object, at: PolicyKey) -> tuple[str, ...]:
+    """Require one dotted field path, or a list of them."""
     names = value if isinstance(value, list) else [value]
     for name in names:
         if not isinstance(name, str) or not re.fullmatch(rf"{_NAME}(\.{_NAME})*", name):

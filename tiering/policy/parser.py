@@ -31,7 +31,18 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
-from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, thresholds, trading_names, usage
+from tiering.policy import (
+    adoption,
+    backups,
+    gateway,
+    recovery,
+    regions,
+    scaling,
+    schedules,
+    thresholds,
+    trading_names,
+    usage,
+)
 from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, read_run_budget
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes, require_retention
@@ -48,6 +59,7 @@ from tiering.policy.traits import dataset_traits
 STORES = ("postgresql", "mongodb", "s3")
 STATES = ("moves", "state", "declared")
 _READERS = {
+    adoption.SECTION: adoption.read_rules,
     backups.SECTION: backups.read_strategy,
     gateway.SECTION: gateway.read_gateway,
     recovery.SECTION: recovery.read_objectives,

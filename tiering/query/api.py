@@ -34,6 +34,7 @@ from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_objects_exist
 from tiering.model.time_settings import SqlSettings
 from tiering.query import memory
+from tiering.query.collections import fetch_collections, resolve_collections
 from tiering.query.damage import explain_failure
 from tiering.query.differences import find_time_differences
 from tiering.query.engine import DatasetScan, Progress, open_engine
@@ -119,6 +120,7 @@ def query(
     ):
         require_data_only(select)
         sources = resolve_sources(stores, select, warn, allows_untiered=is_ad_hoc)
+        collections = resolve_collections(stores, select, sources)
         column_names = {}
         for name, source in sources.items():
             column_names[name] = [column.name for column in source.columns]
@@ -148,6 +150,7 @@ def query(
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
         warn_of_stopped_work(stores, [] if needs_no_rows else [scan.dataset for scan in scans], warn)
         scans[:] = fetch_scans(engine, stores, scans, progress, may_use_replica)
+        fetch_collections(engine, stores, select, collections, time_zone, progress, warn, needs_no_rows=needs_no_rows)
         duck.set_time_zone(engine, time_zone)
         duck.lock_down(engine)  # until here, only constants and plain conditions have been evaluated
         scan_needs = list(zip(scans, needs, strict=True))

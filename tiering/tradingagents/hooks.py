@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
@@ -50,6 +50,22 @@ class TradingPlatform(Platform):
         if not stores.policies.dataset("user_configurations"):
             return []
         return adoption.list_erasure_limits(stores, names)
+
+    @override
+    def name_collections(self, stores: Stores) -> dict[str, str]:
+        return adoption.name_collections(stores)
+
+    @override
+    def read_collection(
+        self,
+        stores: Stores,
+        namespace: str,
+        is_wanted: Callable[[datetime], bool],
+        warn: Callable[[str], None],
+        *,
+        has_documents: bool,
+    ) -> Iterator[list[dict[str, Any]]]:
+        return adoption.read_collection(stores, namespace, is_wanted, warn, has_documents=has_documents)
 
     @override
     @contextmanager

@@ -9,13 +9,15 @@ indexed column is as good.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
+from typing import Any
 
 from tiering.model import Kind, TimeFormat
-from tiering.model.document_time import MICROS_PER
+from tiering.model.document_time import MICROS_PER, TimeField
 from tiering.model.key_axes import KeyAxis, SnowflakeAxis, UlidAxis, Uuid7Axis
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, split_words
 
@@ -114,6 +116,31 @@ def key_format(kind: Kind, values: Sequence[object]) -> TimeFormat | None:
             best_format = time_format
             best_count = len(times)
     return best_format
+
+
+def find_time_fields(documents: Sequence[Mapping[str, Any]], indexed_fields: Collection[str]) -> Iterator[TimeColumn]:
+    """Yield the fields that hold a time in at least half of the documents, each with its best-fitting format."""
+    for name, count in sorted(Counter(name for document in documents for name in document).items()):
+        if 2 * count < len(documents):
+            continue
+        values = [document.get(name) for document in documents]
+        epoch = epoch_format(values)
+        readings = [
+            TimeField(name, time_format) for time_format in (TimeFormat.DATE, epoch, TimeFormat.ISO) if time_format
+        ]
+        readings += [TimeField(name, TimeFormat.ISO, "UTC"), TimeField(name, TimeFormat.OBJECT_ID)]
+        dated_counts = {}
+        for reading in readings:
+            dated_counts[reading] = sum(reading.micros(value) is not None for value in values)
+        best_reading = max(dated_counts, key=dated_counts.__getitem__)
+        if 2 * dated_counts[best_reading] >= len(documents):
+            yield TimeColumn(
+                name,
+                [micros / 1e6 if micros else None for micros in map(best_reading.micros, values)],
+                best_reading.format,
+                needs_zone=bool(best_reading.zone),
+                is_indexed=name in indexed_fields,
+            )
 
 
 def shortlist_fields(fields: Sequence[TimeColumn]) -> list[TimeColumn]:

@@ -7,10 +7,13 @@ from typing import Any
 
 from bson import Binary, Decimal128
 from bson.binary import UUID_SUBTYPE
+from pymongo.collection import Collection as MongoCollection
 
 from tiering.lifecycle.documents import looks_like_ours
+from tiering.model import TimeFormat
 from tiering.onboarding.plan.candidates import TieringCandidate
 from tiering.onboarding.plan.document_fields import SampledField
+from tiering.onboarding.plan.time_columns import TimeColumn, find_time_fields, rank_time_columns, shortlist_fields
 from tiering.stores.bson import decimals
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
@@ -46,13 +49,28 @@ def list_options(server: MongoDatabase) -> dict[str, dict[str, Any]]:
         return {entry["name"]: entry["options"] for entry in server.database.list_collections()}
 
 
-def sample_documents(server: MongoDatabase, collection: str) -> list[dict[str, Any]]:
+def sample_documents(collection: MongoCollection[dict[str, Any]]) -> list[dict[str, Any]]:
     """Read random documents, each as the paths and values of the fields that could be a time."""
     fields = _possible_times("$$ROOT", _DEPTH_MAX)
     pipeline: list[Any] = [{"$sample": {"size": SAMPLE_SIZE}}, {"$project": {"fields": fields}}]
-    with map_errors("sample", collection):
-        cursor = server.database[collection].aggregate(pipeline, allowDiskUse=True)
+    with map_errors("sample", collection.name):
+        cursor = collection.aggregate(pipeline, allowDiskUse=True)
         return [dict(_flatten(document["fields"])) for document in cursor]
+
+
+def infer_time_field(collection: MongoCollection[dict[str, Any]], stated_name: str = "") -> TimeColumn | None:
+    """Return the field that most likely says when a document was written, or None if the sample has no such field.
+
+    With `stated_name`, only that field is considered. Unlike `tiering init`, this never falls back to the time in
+    `_id` or to a number without a telling name, because nobody is asked to confirm the choice.
+    """
+    with map_errors("list indexes of", collection.name):
+        indexed_names = {name for index in collection.list_indexes() for name in index["key"]}
+    fields = list(find_time_fields(sample_documents(collection), indexed_names))
+    if stated_name:
+        return next((field for field in fields if field.name == stated_name), None)
+    fields = [field for field in fields if field.format is not TimeFormat.OBJECT_ID and not field.is_plain_number]
+    return next(iter(rank_time_columns(shortlist_fields(fields))), None)
 
 
 def sample_fields(server: MongoDatabase, collection: str) -> list[SampledField]:

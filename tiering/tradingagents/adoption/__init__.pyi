@@ -10,6 +10,8 @@ from .exports import load_export as load_export
 from .exports import read_documents as read_documents
 from .exports import require_usable_documents as require_usable_documents
 from .plan.databases import CHOICE_HINT as CHOICE_HINT
+from .queries import name_collections as name_collections
+from .queries import read_collection as read_collection
 from .reading import ConversionCounts as ConversionCounts
 from .reading import estimate_copy as estimate_copy
 from .reading import reason_to_stay as reason_to_stay

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -24,16 +24,19 @@ from tiering.policy.trading_names import ORIGINALS
 from tiering.query import quote_identifier
 from tiering.query.api import query
 from tiering.stores.ledger.compliance import server_time
+from tiering.stores.mongo.server.connection import split_namespace
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption import state
 from tiering.tradingagents.adoption.databases import discover_databases
 from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
 from tiering.tradingagents.adoption.plan.databases import CHOICE_HINT, DatabaseRole, DatabaseRoles, base_name
-from tiering.tradingagents.adoption.plan.routes import DATASET_OF, DATASETS, ROUTES, is_watched
+from tiering.tradingagents.adoption.plan.layouts import is_known
+from tiering.tradingagents.adoption.plan.routes import DATASET_OF, DATASETS, is_watched
+from tiering.tradingagents.adoption.polling import ROUNDS_PER_COMPARISON, count_behind, poll_platform
 from tiering.tradingagents.adoption.reading import ConversionCounts, Progress
 from tiering.tradingagents.adoption.stores import ledger
 from tiering.tradingagents.adoption.stores.ledger import SUBJECT, CutoverRecord
-from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE, NOTHING, Filters, PlatformServer, Watermark
+from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.tradingagents.adoption.sync import READ_ONLY, ComparisonResult, Result, sync
 from tiering.tradingagents.originals import restore as originals_restore
 from tiering.tradingagents.originals.mirror import MirrorCounts
@@ -44,7 +47,6 @@ from tiering.tradingagents.originals.stores.ledger import followed_until, put_fo
 
 log = logging.getLogger(__name__)
 
-ROUNDS_PER_COMPARISON = 20
 SLICE_LIMITS = SliceLimits()
 UNUSED_DAYS = 30
 """How long superseded confidential documents are kept if the policy has no backups."""
@@ -59,6 +61,7 @@ class FollowRound:
         behind: documents that the platform has written since the round started.
         originals: the counts of saved original documents, or None if the policy does not save them.
         question: what the operator has to decide about the platform's databases.
+        unexamined: the collections that this round skipped, or compared only in part. `behind` leaves them out.
     """
 
     number: int
@@ -68,6 +71,7 @@ class FollowRound:
     behind: int
     originals: MirrorCounts | None = None
     question: str = ""
+    unexamined: list[str] = field(default_factory=list)
 
     @property
     def written(self) -> int:
@@ -80,7 +84,13 @@ class FollowRound:
             ", ".join(f"{result.dataset} {result.written:,}" for result in self.datasets if result.written)
             or "nothing new"
         )
-        text = f"round {self.number}: {written}; {plural(self.behind, 'document')} behind"
+        text = f"round {self.number}: {written}"
+        if not (self.unexamined or self.question):
+            text += f"; {plural(self.behind, 'document')} behind"
+        elif self.behind:
+            text += f"; at least {plural(self.behind, 'document')} behind"
+        if self.unexamined:
+            text += f"; not fully examined: {', '.join(self.unexamined)}"
         if self.originals and (saved := self.originals.new + self.originals.changed):
             text += f"; {plural(saved, 'original')} saved"
         if self.deleted:
@@ -118,12 +128,12 @@ def copy(
     """
     with ledger.lock_for_writing(stores):
         previous_roles = discover_databases(stores, platform, live, is_replaced=is_replaced)
-        marks = {route.collection: platform.poll(route, {})[0] for route in ROUTES}
+        polled = poll_platform(platform, ledger.FollowProgress(), previous_roles, SLICE_LIMITS)
         scope = PassScope(is_replaced=is_replaced, has_all_deleted=platform.roles.has_promotion(previous_roles))
         result = _run_full_pass(stores, platform, progress, scope)
         ledger.put_roles(stores, platform.roles)
         rounds = ledger.read_progress(stores, platform.address).rounds
-        ledger.put_progress(stores, platform.address, ledger.FollowProgress(rounds, marks))
+        ledger.put_progress(stores, platform.address, ledger.FollowProgress(rounds, polled.marks, polled.insertions))
         return result
 
 
@@ -187,7 +197,8 @@ def follow_once(
     Both scans overlap the previous round, because writes arrive out of order and clocks differ. A collection that has
     lost documents or gained old ones is compared, and so is one dataset every `ROUNDS_PER_COMPARISON` rounds, which
     finds updates without a timestamp. A large or trimmed collection is compared in slices, over several rounds if
-    need be. Deletions are marked but not applied.
+    need be. Collections without reliable timestamps are followed as stores/newest.py describes. Deletions are marked
+    but not applied.
 
     The watermarks are saved after the last write and writes are idempotent, so a killed round is simply repeated.
 
@@ -200,41 +211,32 @@ def follow_once(
         if followed_until(stores) is None:
             put_followed_until(stores, began)  # so that the lag also grows if no round ever succeeds
         previous_roles = discover_databases(stores, platform)
-        marks = {}
-        changes = {}
-        for route in ROUTES:
-            name = route.collection
-            valid_marks = {
-                database: mark
-                for database, mark in previous.marks.get(name, {}).items()
-                if not platform.roles.is_promoted(database, name, previous_roles)
-            }
-            marks[name], changes[name] = platform.poll(route, valid_marks)
-        # After the new marks, or a deletion between the two counts would be in neither round.
-        growth = {name: platform.growth(name, by_db) for name, by_db in previous.marks.items()}
+        polled = poll_platform(platform, previous, previous_roles, limits)
         cycle, phase = divmod(previous.rounds, ROUNDS_PER_COMPARISON)
-        full_dataset = DATASETS[cycle % len(DATASETS)] if cycle and not phase else None
-        followed = [name for name in marks if name in previous.marks]
-        due = {name for name in followed if growth[name] or DATASET_OF[name] == full_dataset}
-        sliced = set[str]()
-        for name in due if has_originals(stores.policies) else ():
-            size = max(mark.total or 0 for mark in (*marks[name].values(), *previous.marks[name].values()))
-            if size > limits.documents or platform.has_stubs(name):
-                sliced.add(name)
-        filters = {name: changes[name] for name in followed if name not in due - sliced}
+        sliced = polled.large if has_originals(stores.policies) else set()
+        filters = {name: polled.changes[name] for name in polled.followed - (polled.due - sliced)}
         has_promotion = platform.roles.has_promotion(previous_roles)
         scope = PassScope(filters, is_quick=bool(phase), has_all_deleted=has_promotion, sliced=sliced, limits=limits)
         with open_mirror_pass(stores, platform, progress, scope) as (reader, mirror):
             datasets, counts = sync(stores, reader, progress)
+        number = previous.rounds + 1
         ledger.put_roles(stores, platform.roles)
-        ledger.put_progress(stores, platform.address, ledger.FollowProgress(previous.rounds + 1, marks))
+        ledger.put_progress(stores, platform.address, ledger.FollowProgress(number, polled.marks, polled.insertions))
         put_followed_until(stores, began)
         if mirror and not phase:
             _expire_originals(stores, platform, cycle, began)
-    deletions = mirror.deleted if mirror else {name: -count for name, count in growth.items()}
-    deleted = {name: deletions[name] for name in marks if deletions.get(name, 0) > 0}
-    behind = sum(_count_behind(platform, name, marks[name], changes[name]) for name in marks)
-    return FollowRound(previous.rounds + 1, datasets, counts, deleted, behind, mirror, platform.roles.question())
+
+    if mirror:
+        layouts = ledger.read_layouts(stores)
+        history = {split_namespace(name)[1] for name, record in layouts.items() if record.layout.time}
+        deleted = {name: count for name, count in mirror.deleted.items() if name in history}
+        unexamined = mirror.unexamined
+    else:
+        deleted = {name: -count for name, count in sorted(polled.growth.items()) if count < 0}
+        unexamined = [f"{s.database}.{s.name}" for s in platform.collections() if not is_known(s.name)]
+    unexamined = [*unexamined, *platform.list_time_series()]
+    behind = count_behind(platform, polled)
+    return FollowRound(number, datasets, counts, deleted, behind, mirror, platform.roles.question(), unexamined)
 
 
 def _expire_originals(stores: Stores, platform: PlatformServer, cycle: int, now: datetime) -> None:
@@ -249,17 +251,6 @@ def _expire_originals(stores: Stores, platform: PlatformServer, cycle: int, now:
         expire_superseded(store, platform.server, units[cycle % len(units)], now)
     except TieringError as exc:  # such as a legal hold; the round itself is complete
         log.warning("Old versions of the copied documents cannot be deleted for now: %s", exc)
-
-
-def _count_behind(platform: PlatformServer, collection: str, marks: Mapping[str, Watermark], changes: Filters) -> int:
-    """Count the documents written since the watermarks were taken.
-
-    If the collection was idle in this round, only inserts are counted, which avoids a second scan for updates.
-    """
-    later = {
-        name: mark.inserted_filter if changes[name] == NOTHING else mark.later_filter for name, mark in marks.items()
-    }
-    return platform.count(collection, later)
 
 
 def switch(

@@ -19,11 +19,13 @@ from tiering.policy.spans import EPOCH
 from tiering.stores.mongo.server.connection import split_namespace
 from tiering.stores.opening import Stores
 from tiering.stores.scratch_database import scratch_database
+from tiering.tradingagents.adoption.layouts import decide_layouts
 from tiering.tradingagents.adoption.plan.bars import bars_in
 from tiering.tradingagents.adoption.plan.databases import MAIN_DATABASE, MARKET
-from tiering.tradingagents.adoption.plan.layouts import HISTORY, layout_of
+from tiering.tradingagents.adoption.plan.layouts import HISTORY, LayoutRecord, is_known, layout_of
 from tiering.tradingagents.adoption.plan.routes import BARS, DELETED_AT, STATEMENTS, is_volatile
 from tiering.tradingagents.adoption.reading import PlatformReader, Progress, open_reader
+from tiering.tradingagents.adoption.stores.ledger import put_layouts, read_layouts
 from tiering.tradingagents.adoption.stores.mongo import CollectionStats, Filters, PlatformServer, with_object_id
 from tiering.tradingagents.originals.mirror import CollectionRequest, MirrorCounts, OriginalsMirror
 from tiering.tradingagents.originals.slices import SliceLimits, compare_slices
@@ -34,16 +36,14 @@ from tiering.tradingagents.originals.stores.index import VersionIndex
 
 log = logging.getLogger(__name__)
 
-QUICK_BYTES_MAX = 64 << 20
-
 
 @dataclass(frozen=True, slots=True)
 class PassScope:
     """Options that select what one pass over the platform's databases reads and writes.
 
     Attributes:
-        filters: collection with history → the documents that may have changed. Others are read in full.
-        is_quick: leave out collections without history that are larger than `QUICK_BYTES_MAX`.
+        filters: collection → the documents that may have changed. Others are read in full.
+        is_quick: leave out large collections that have no filter and no history, such as caches.
         is_dry: only compare, and leave out what a running platform overwrites all the time.
         is_replaced: accept a database that has none of the collections that were followed.
         has_all_deleted: convert every deleted document, not only those whose rows are not yet marked.
@@ -127,19 +127,23 @@ def open_mirror_pass(
         )
         if not (scope.is_dry or scope.is_replaced):
             mirror.require_same_databases()
-        filters = {}
-        for name, by_database in (scope.filters or {}).items():
-            # A database without a filter, such as a new one, is read in full without the others.
-            filtered = [f"{database}.{name}" for database, only in by_database.items() if only]
-            if filtered and all(map(mirror.is_same_collection, filtered)):
-                filters[name] = by_database
-        requests = dict(_collection_requests(platform, mirror, replace(scope, filters=filters)))
+        filters = _valid_filters(mirror, scope)
+        recorded = read_layouts(stores)
+        layouts = recorded
+        if not scope.is_dry:
+            layouts = decide_layouts(stores, platform, mirror.namespaces(), recorded, is_quick=scope.is_quick)
+        changed = {name for name in layouts if name not in recorded or layouts[name].layout != recorded[name].layout}
+        requests = dict(_collection_requests(platform, mirror, replace(scope, filters=filters), layouts, changed))
         due = [namespace for namespace in mirror.namespaces() if split_namespace(namespace)[1] in scope.sliced]
-        compare_slices(mirror, requests, due, scope.limits)
+        unfinished = compare_slices(mirror, requests, due, scope.limits)
         for namespace, since in ledger.read_unconverted(stores).items():
             if namespace in requests:
                 requests[namespace] = _retain_unconverted(mirror, namespace, requests[namespace], since)
         counts = mirror.run(requests)
+        counts.unexamined = sorted({*unfinished, *mirror.namespaces() - requests.keys()})
+        if not scope.is_dry:
+            # A dropped collection keeps its record, so that its deleted documents can still be queried.
+            put_layouts(stores, recorded | layouts)
         _warn_of_missing_originals(counts)
         marked_until = ledger.read_value(stores, ledger.ALL, "marked") or {}
         for namespace in (name for name, request in requests.items() if request.is_retained and not request.only):
@@ -155,6 +159,17 @@ def open_mirror_pass(
             ledger.note_converted(stores, requests)
 
 
+def _valid_filters(mirror: OriginalsMirror, scope: PassScope) -> dict[str, Filters]:
+    """Return the scope's filters, without those of collections that have been created or replaced since."""
+    filters = {}
+    for name, by_database in (scope.filters or {}).items():
+        # A database without a filter, such as a new one, is read in full without the others.
+        filtered = [f"{database}.{name}" for database, only in by_database.items() if only]
+        if filtered and all(map(mirror.is_same_collection, filtered)):
+            filters[name] = by_database
+    return filters
+
+
 def _market_copies(platform: PlatformServer) -> set[str]:
     """List the namespaces to which the platform's migration copies the collections that are usually trimmed."""
     return {f"{database}.{name}" for database in platform.databases if database != MAIN_DATABASE for name in MARKET}
@@ -167,7 +182,7 @@ def _retain_unconverted(
 
     Return `request`, widened to read the other documents that their conversion depends on.
     """
-    if not request.only:
+    if not (request.only and request.is_retained):
         return request
     collection = split_namespace(namespace)[1]
     mirror.retain_saved(namespace, since)
@@ -184,24 +199,31 @@ def _retain_unconverted(
 
 
 def _collection_requests(
-    platform: PlatformServer, mirror: OriginalsMirror, scope: PassScope
+    platform: PlatformServer,
+    mirror: OriginalsMirror,
+    scope: PassScope,
+    layouts: Mapping[str, LayoutRecord],
+    changed: Collection[str],
 ) -> Iterator[tuple[str, CollectionRequest]]:
+    """Yield how to read each collection of this pass. `changed` lists those whose layout is new."""
     user_ids = {database: platform.user_ids(database) for database in platform.databases}
-    large = (
-        {info.name for info in platform.collections() if info.size_bytes > QUICK_BYTES_MAX} if scope.is_quick else ()
-    )
+    sizes = {info.name: info.size_bytes for info in platform.collections()} if scope.is_quick else {}
     # History is listed even if it was dropped earlier, because its rows may still have to be marked.
     history = (f"{database}.{name}" for database in platform.databases for name in HISTORY)
     for namespace in sorted({*mirror.namespaces(), *history}):
         database, name = split_namespace(namespace)
-        layout = replace(layout_of(name), aliases=user_ids.get(platform.roles.live, {}) | user_ids[database])
+        layout = layouts[namespace].layout if namespace in layouts else layout_of(name)
+        layout = replace(layout, aliases=user_ids.get(platform.roles.live, {}) | user_ids[database])
+        only = (scope.filters or {}).get(name, {}).get(database)
+        is_new = namespace in changed
         if name in HISTORY:
-            yield (
-                namespace,
-                CollectionRequest(layout, (scope.filters or {}).get(name, {}).get(database), is_retained=True),
-            )
-        elif not (scope.is_dry and is_volatile(name)) and not (name in large and mirror.is_same_collection(namespace)):
-            yield namespace, CollectionRequest(layout)
+            yield namespace, CollectionRequest(layout, only, is_retained=True, has_new_layout=is_new and not only)
+        elif not is_known(name):
+            yield namespace, CollectionRequest(layout, None if is_new else only, has_new_layout=is_new)
+        else:
+            is_skipped = sizes.get(name, 0) > scope.limits.small_bytes and mirror.is_same_collection(namespace)
+            if not is_skipped and not (scope.is_dry and is_volatile(name)):
+                yield namespace, CollectionRequest(layout)
 
 
 def _warn_of_missing_originals(counts: MirrorCounts) -> None:

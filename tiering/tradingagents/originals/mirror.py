@@ -21,6 +21,7 @@ from tiering.stores.mongo.server.connection import CollectionShape, split_namesp
 from tiering.tradingagents.originals import table
 from tiering.tradingagents.originals.plan import (
     DELETED,
+    UNDATED,
     WITHHELD,
     CollectionLayout,
     IdRange,
@@ -53,11 +54,13 @@ class CollectionRequest:
     Attributes:
         only: a filter for the documents that may have changed. Deletions are detected only without a filter.
         is_retained: the documents stay in the index, for the caller to read.
+        has_new_layout: unchanged documents are saved again if the layout gives them another time or encryption.
     """
 
     layout: CollectionLayout
     only: Mapping[str, Any] | None = None
     is_retained: bool = False
+    has_new_layout: bool = False
 
 
 @dataclass(slots=True)
@@ -69,6 +72,7 @@ class MirrorCounts:
         deleted: those that were marked as deleted, by collection.
         withheld: confidential ones that cannot be saved without a backup key.
         lost: trimmed ones that the store lacks.
+        unexamined: the collections that the pass skipped, or compared only in part.
     """
 
     documents: int = 0
@@ -77,6 +81,7 @@ class MirrorCounts:
     deleted: Counter[str] = field(default_factory=Counter)
     withheld: int = 0
     lost: int = 0
+    unexamined: list[str] = field(default_factory=list)
 
 
 def read_catalog(store: Originals, index: VersionIndex, now: datetime) -> dict[str, CollectionShape]:
@@ -343,6 +348,8 @@ class OriginalsMirror:
             self._load_versions(namespace, request.layout, part)
 
         stored = self.index.versions(namespace, by_id)
+        if request.has_new_layout and stored:
+            stored |= dict.fromkeys(stored.keys() & self._find_misplaced(namespace, request.layout, by_id), "")
         differing = (document for identity, document in by_id.items() if stored.get(identity) != digest_of(document))
         ordinary, confidential = store.classify(request.layout, differing, self._registry)
         counts.withheld += sum(original.ref.version == WITHHELD for original in confidential)
@@ -366,8 +373,20 @@ class OriginalsMirror:
         self.index.add_seen(namespace, by_id if request.is_retained else dict.fromkeys(by_id))
         self.progress(len(part), f"originals of {namespace}")
 
+    def _find_misplaced(self, namespace: str, layout: CollectionLayout, by_id: Mapping[str, bytes]) -> Iterator[str]:
+        """Yield the `_id`s of the documents whose stored time or encryption is not what the layout asks for."""
+        stored_refs = self.index.latest_refs(namespace, by_id)
+        ordinary, confidential = self.store.classify(layout, by_id.values(), self._registry)
+        for group, is_encrypted in ((ordinary, False), (confidential, True)):
+            for ref, _ in group:
+                if (old := stored_refs.get(ref.id)) and (old.at, bool(old.vault)) != (ref.at, is_encrypted):
+                    yield ref.id
+
     def _mark_deleted(self, namespace: str, layout: CollectionLayout) -> int:
         marks = (ref._replace(version=DELETED, size=0, vault=None) for ref in self.index.unseen_refs(namespace))
+        if layout.time:
+            # A document may have been saved as current state. To a restore, a mark at that time has overwritten it.
+            marks = (ref._replace(at=UNDATED) if ref.at == EPOCH else ref for ref in marks)
         count = 0
         for part in batch_by_size(marks, size_of):
             saved_at = self._write(namespace, layout, [Original(ref, b"") for ref in part])

@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
+from tiering.model import TimeFormat
+from tiering.model.document_time import TimeField
 from tiering.policy.spans import EPOCH
 from tiering.tradingagents.plan.originals import DELETED as DELETED
 from tiering.tradingagents.plan.originals import WITHHELD as WITHHELD
@@ -32,7 +34,10 @@ TEXT_LENGTH_MAX = 200
 """Longer keys and `_id`s are hashed, because an index entry of PostgreSQL has at most 2,704 bytes."""
 
 _CONTAINERS = (dict, list)
-_SECRET = re.compile(r"(?i:passw|secret(?!ar)|api[_-]?key|private_?key|credential|jwt|(^|[_-])token$)|[a-z]Token$")
+_SECRET = re.compile(
+    r"(?i:passw|pwd$|secret(?!ar)|(api|access|app|license|private)[_-]?key|credential|authorization|cookie|webhook|jwt"
+    r"|(^|[_-])token$)|[a-z]Token$"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +52,7 @@ class CollectionLayout:
         subjects: the field that identifies a person, for erasure.
         aliases: another name of a person → their id.
         is_confidential: all documents go to the vault, not only those with a field such as a password.
+        time_format, time_zone: how a time that is not a BSON date is read. Without a format, it is ISO text in UTC.
     """
 
     keys: tuple[str, ...] = ()
@@ -54,6 +60,8 @@ class CollectionLayout:
     subjects: tuple[str, ...] = ()
     aliases: Mapping[str, str] = field(default_factory=dict, hash=False)
     is_confidential: bool = False
+    time_format: TimeFormat | None = None
+    time_zone: str = ""
 
 
 class IdRange(NamedTuple):
@@ -75,7 +83,10 @@ def locate_document(
     If the time field is unusable, the time in the document's ObjectId is used.
     """
     if layout.time:
-        at = _parse_timestamp(_first_value(values, (layout.time,))) or created_at(values) or UNDATED
+        time = _first_value(values, (layout.time,))
+        if layout.time_format:
+            time = TimeField(layout.time, layout.time_format, layout.time_zone or "UTC").instant(time) or time
+        at = _parse_timestamp(time) or created_at(values) or UNDATED
     else:
         at = EPOCH
     key = _first_value(values, layout.keys)

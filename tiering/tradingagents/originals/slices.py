@@ -22,16 +22,23 @@ _POSITIONS = "comparisons"
 
 @dataclass(frozen=True, slots=True)
 class SliceLimits:
-    """Limits for comparing in slices: documents per slice, and seconds after which a round starts no extra slice."""
+    """Limits for comparing in slices: documents per slice, and seconds after which a round starts no extra slice.
+
+    A collection without reliable timestamps is compared in every round, as long as it has at most `small_bytes`.
+    """
 
     documents: int = 50_000
     seconds: float = 30
+    small_bytes: int = 64 << 20
 
 
 def compare_slices(
     mirror: OriginalsMirror, requests: Mapping[str, CollectionRequest], due: Collection[str], limits: SliceLimits
-) -> None:
-    """Begin a comparison of the `due` namespaces, and continue each unfinished one by at least one slice."""
+) -> list[str]:
+    """Begin a comparison of the `due` namespaces, and continue each unfinished one by at least one slice.
+
+    Return the namespaces whose comparison is still unfinished.
+    """
     stores = mirror.store.stores
     deadline = time.monotonic() + limits.seconds
     positions: dict[str, list[str]] = ledger.read_value(stores, ledger.ALL, _POSITIONS) or {}
@@ -52,6 +59,7 @@ def compare_slices(
             ledger.put_value(stores, ledger.ALL, _POSITIONS, positions)
             if time.monotonic() >= deadline:
                 break
+    return [name for name, request in requests.items() if request.only and positions.get(name)]
 
 
 def _next_range(mirror: OriginalsMirror, namespace: str, begin: str, count: int) -> IdRange:

@@ -1,7 +1,19 @@
-"""How the originals of each TradingAgents-CN collection are stored."""
+"""How the originals of each TradingAgents-CN collection are stored.
+
+The platform adds collections in every release, so only those that are converted or skipped on purpose are listed here.
+The layout of any other is inferred from its documents, and the policy can override it.
+"""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+
+from tiering.model import TimeFormat
+from tiering.policy.adoption import CollectionRule
+from tiering.tradingagents.adoption.plan.routes import DATASET_OF, SKIP_REASONS
 from tiering.tradingagents.originals.plan import CollectionLayout
 
 SUBJECTS = ("user_id", "author.user_id")
@@ -28,8 +40,51 @@ OPEN_STATE = frozenset(
 )
 """Collections of current state that are known to contain no settings, and so are not confidential."""
 
+_SETTINGS = re.compile(r"(?i)config|setting|secret|credential|passw|licen[sc]e|(^|[_.-])(o?auth|keys?|tokens)($|[_.-])")
+"""Names of collections that may hold a secret under any field name, as in `{name: "token", value: "…"}`."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayoutRecord:
+    """The layout under which a collection was last copied, and how it came about.
+
+    Attributes:
+        origin: "built in", "inferred" or "policy".
+        stated_time: the policy's `time` when the documents were sampled.
+        sampled_count: how many documents the collection had then.
+    """
+
+    layout: CollectionLayout
+    origin: str = "built in"
+    stated_time: str = ""
+    sampled_count: int = 0
+
+    def needs_sample(self, rule: CollectionRule, count: int, *, is_quick: bool) -> bool:
+        """Return whether to look for the time field again. A field that was found stays, so no copy has to move."""
+        if rule.time != self.stated_time:
+            return True
+        return not self.layout.time and (count > 2 * self.sampled_count or not is_quick)
+
+
+def is_known(collection: str) -> bool:
+    """Return whether a collection's layout is built in."""
+    return collection in DATASET_OF or collection in SKIP_REASONS or collection.startswith("system.")
+
+
+def find_rule(rules: Sequence[CollectionRule], namespace: str) -> CollectionRule | None:
+    """Return the first rule that matches a collection's name, with or without its database."""
+    names = (namespace, namespace.partition(".")[2])
+    return next((rule for rule in rules if any(fnmatchcase(name, rule.pattern) for name in names)), None)
+
+
+def build_layout(collection: str, time: str, time_format: TimeFormat | None, rule: CollectionRule) -> CollectionLayout:
+    """Return the layout of an unknown collection, given the time field that was found in it, if any."""
+    is_confidential = not time or _SETTINGS.search(collection) is not None
+    layout = CollectionLayout((), time, rule.subject or SUBJECTS, {}, is_confidential, time_format, rule.time_zone)
+    return layout if rule.encrypt is None else replace(layout, is_confidential=rule.encrypt)
+
 
 def layout_of(collection: str) -> CollectionLayout:
-    """Return a collection's layout. An unknown collection is confidential, because it may contain anything."""
+    """Return a collection's built-in layout. Until an unknown collection has been sampled, it is confidential."""
     subjects = ("_id",) if collection == "users" else SUBJECTS
     return HISTORY.get(collection) or CollectionLayout(subjects=subjects, is_confidential=collection not in OPEN_STATE)

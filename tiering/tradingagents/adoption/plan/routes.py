@@ -26,14 +26,15 @@ class CollectionRoute:
 
     Attributes:
         convert: converts one document. None for bars, whose units must be inferred first.
-        changed_in: the fields that record a document's last update; empty if the collection is append-only.
+        changed_in: the fields that record a document's last update; empty if the collection is append-only. None if
+            updates leave no timestamp, so that the collection is followed in the order of insertion.
         window: how far timestamps may deviate from the order of writing.
     """
 
     collection: str
     dataset: str
     convert: Callable[[Document], ConvertedDocument] | None = None
-    changed_in: tuple[str, ...] = ("updated_at",)
+    changed_in: tuple[str, ...] | None = ("updated_at",)
     window: timedelta = timedelta(minutes=30)
 
 
@@ -91,7 +92,7 @@ SKIP_REASONS = {
 }
 """Collection → why it is not migrated."""
 
-UNKNOWN = "not a known platform collection"
+UNKNOWN = "it has no converter; its documents are kept unchanged"
 
 
 def is_volatile(collection: str) -> bool:

@@ -10,11 +10,16 @@ from typing import Any
 
 from tiering.errors import PermanentError
 from tiering.lifecycle import Operation, begin_operation
+from tiering.model import TimeFormat
 from tiering.stores.ledger.adopted import delete_adopted_value
 from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute
 from tiering.tradingagents.adoption.plan.databases import DatabaseRole, DatabaseRoles
+from tiering.tradingagents.adoption.plan.layouts import LayoutRecord
 from tiering.tradingagents.adoption.stores.mongo import Watermark
+from tiering.tradingagents.adoption.stores.newest import InsertionMark
+from tiering.tradingagents.originals.plan import CollectionLayout
 from tiering.tradingagents.originals.stores.ledger import ALL, put_value, read_value
 
 SUBJECT = "the platform's database"
@@ -39,10 +44,12 @@ class FollowProgress:
 
     Attributes:
         marks: collection → database → watermark.
+        insertions: namespace → mark, for the collections that are followed in the order of insertion.
     """
 
     rounds: int = 0
     marks: Mapping[str, Mapping[str, Watermark]] = field(default_factory=dict)
+    insertions: Mapping[str, InsertionMark] = field(default_factory=dict)
 
 
 @contextmanager
@@ -64,6 +71,12 @@ def lock_for_writing(stores: Stores) -> Iterator[None]:
                 "adopt", SUBJECT, f"you have already switched over to Tiering, at {cutover.at.isoformat()}", hint
             )
         yield
+
+
+def is_installed(stores: Stores) -> bool:
+    """Return whether the table of the migration's state exists."""
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
+        return partitions.relation_exists(connection, "tiering.adopted")
 
 
 def read_cutover(stores: Stores) -> CutoverRecord | None:
@@ -100,7 +113,8 @@ def read_progress(stores: Stores, address: str) -> FollowProgress:
     marks = {}
     for collection, by_database in record["marks"].items():
         marks[collection] = {database: Watermark.from_plain(mark) for database, mark in by_database.items()}
-    return FollowProgress(record["rounds"], marks)
+    insertions = {name: InsertionMark(**mark) for name, mark in record.get("insertions", {}).items()}
+    return FollowProgress(record["rounds"], marks, insertions)
 
 
 def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
@@ -108,7 +122,24 @@ def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
     marks = {}
     for collection, by_database in state.marks.items():
         marks[collection] = {database: mark.as_plain() for database, mark in by_database.items()}
-    put_value(stores, address, "followed", {"rounds": state.rounds, "marks": marks})
+    insertions = {name: asdict(mark) for name, mark in state.insertions.items()}
+    put_value(stores, address, "followed", {"rounds": state.rounds, "marks": marks, "insertions": insertions})
+
+
+def read_layouts(stores: Stores) -> dict[str, LayoutRecord]:
+    """Return the layout of each collection as the last complete pass recorded it, by namespace."""
+    records = {}
+    for namespace, record in (read_value(stores, ALL, "layouts") or {}).items():
+        fields = record["layout"]
+        fields |= {"keys": tuple(fields["keys"]), "subjects": tuple(fields["subjects"])}
+        fields["time_format"] = fields["time_format"] and TimeFormat(fields["time_format"])
+        records[namespace] = LayoutRecord(**record | {"layout": CollectionLayout(**fields)})
+    return records
+
+
+def put_layouts(stores: Stores, records: Mapping[str, LayoutRecord]) -> None:
+    """Record the layouts after a complete pass."""
+    put_value(stores, ALL, "layouts", {namespace: asdict(record) for namespace, record in records.items()})
 
 
 def read_roles(stores: Stores) -> DatabaseRoles | None:

@@ -22,16 +22,19 @@ from pymongo import ASCENDING, DESCENDING
 from pymongo.collection import Collection
 from pymongo.errors import PyMongoError
 
+from tiering import onboarding
 from tiering.errors import BadArgument, SettingsError
 from tiering.stores.bson import edit
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import iter_raw_batches
+from tiering.stores.mongo.server.connection import split_namespace
 from tiering.tradingagents.adoption.plan.databases import MAIN_DATABASE as MAIN_DATABASE
 from tiering.tradingagents.adoption.plan.databases import DatabaseRoles, assign_roles
 from tiering.tradingagents.adoption.plan.routes import CollectionRoute
 from tiering.tradingagents.adoption.stores.discovery import find_databases
+from tiering.tradingagents.adoption.stores.newest import InsertionMark, RecentChanges, find_recent_changes
 from tiering.tradingagents.originals.plan import digest_of
 from tiering.tradingagents.originals.stores.documents import CODEC as CODEC
 from tiering.tradingagents.originals.stores.documents import identity_of, is_object_id, split_documents
@@ -242,6 +245,25 @@ class PlatformServer:
                 marks[name] = replace(mark, total=self._count_total(name, route.collection, mark))
         return marks, filters
 
+    def poll_recent(self, database: str, collection: str, previous: InsertionMark | None) -> RecentChanges:
+        """Like `poll`, for one collection whose `_id`s and timestamps cannot be relied on."""
+        with map_errors("inspect", collection):
+            return find_recent_changes(self._by_database(collection)[database], previous)
+
+    def infer_time(self, namespace: str, stated_name: str = "") -> onboarding.TimeColumn | None:
+        """Find the field that dates a collection's documents, as `tiering init` would."""
+        database, name = split_namespace(namespace)
+        return onboarding.infer_time_field(self._by_database(name)[database], stated_name)
+
+    def list_time_series(self) -> list[str]:
+        """List the time series collections, which Tiering does not copy."""
+        names = []
+        with map_errors("list collections", "the platform's MongoDB"):
+            for database in self.databases:
+                listed = self._kept.get()[database].list_collections(filter={"type": "timeseries"})
+                names += [f"{database}.{info['name']}" for info in listed]
+        return sorted(names)
+
     def growth(self, collection: str, marks: Mapping[str, Watermark]) -> int:
         """Return how many old documents a collection has gained since these marks; negative if it has lost any.
 
@@ -326,10 +348,10 @@ def _advance_watermark(
     The platform has no index on its timestamps. So one scan finds the recent documents, and later queries name them.
     """
     newest = collection.find_one({"_id": {"$lte": _id_at(latest)}}, {"_id": 1}, sort=[("_id", DESCENDING)])
-    changed = {name: previous.changed.get(name) for name in route.changed_in}
+    changed = {name: previous.changed.get(name) for name in route.changed_in or ()}
     recent_hash, recent = _scan_documents(collection, previous.recent_filter) if previous.recent_filter else (None, {})
     is_idle = recent_hash == previous.recent_hash
-    for name in () if is_idle else route.changed_in:
+    for name in () if is_idle else changed:
         document = collection.find_one({**recent, name: _DATE | {"$lte": latest}}, [name], sort=[(name, DESCENDING)])
         if document and isinstance(document[name], datetime):
             changed[name] = document[name]

@@ -66,6 +66,17 @@ class VersionIndex:
                     WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
         return dict(self._database.execute(select, (namespace, json.dumps(list(ids)))))
 
+    def latest_refs(self, namespace: str, ids: Iterable[str]) -> dict[str, VersionReference]:
+        """Return the reference of the latest version by `_id`, omitting documents that are not stored."""
+        select = f"SELECT {_REF} FROM latest WHERE namespace = ? AND id IN (SELECT value FROM json_each(?))"
+        refs = map(_row_to_ref, self._database.execute(select, (namespace, json.dumps(list(ids)))))
+        return {ref.id: ref for ref in refs}
+
+    def last_versions(self, namespace: str) -> Iterator[tuple[VersionReference, int | None]]:
+        """Yield each document's latest version in time order, with the time of its deletion if it was deleted."""
+        select = f"SELECT deleted, {_REF} FROM latest WHERE namespace = ? ORDER BY at, id"
+        return ((_row_to_ref(row[1:]), row[0]) for row in self._database.execute(select, (namespace,)))
+
     def are_latest(self, namespace: str, members: Sequence[StubMember]) -> bool:
         """Return whether all these stub members refer to the latest version of a document that is not deleted."""
         select = """SELECT id, saved, version FROM latest

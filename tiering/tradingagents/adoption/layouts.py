@@ -1,0 +1,62 @@
+"""Decide how each collection of TradingAgents-CN is stored: as history or as current state, encrypted or not."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from tiering.policy.adoption import NO_TIME, SECTION, CollectionRule, parse_rules
+from tiering.settings import read_policies
+from tiering.stores.mongo.server.connection import split_namespace
+from tiering.stores.opening import Stores
+from tiering.tradingagents.adoption.plan.layouts import LayoutRecord, build_layout, find_rule, is_known, layout_of
+from tiering.tradingagents.adoption.stores.mongo import PlatformServer
+
+log = logging.getLogger(__name__)
+
+
+def decide_layouts(
+    stores: Stores,
+    platform: PlatformServer,
+    namespaces: Collection[str],
+    recorded: Mapping[str, LayoutRecord],
+    *,
+    is_quick: bool,
+) -> dict[str, LayoutRecord]:
+    """Return the layout of each collection, from the policy, the earlier record or a sample of its documents."""
+    rules = parse_rules(read_policies(Path(stores.policies.file)), stores.policies.file)
+    counts = {f"{stats.database}.{stats.name}": stats.documents for stats in platform.collections()}
+    records = {}
+    used_rules = set()
+    for namespace in namespaces:
+        name = split_namespace(namespace)[1]
+        if is_known(name):
+            records[namespace] = LayoutRecord(layout_of(name))
+            continue
+        stated_rule = find_rule(rules, namespace)
+        used_rules.add(stated_rule)
+        rule = stated_rule or CollectionRule()
+        record = recorded.get(namespace) or LayoutRecord(layout_of(name))
+        count = counts.get(namespace, 0)
+        if count and record.needs_sample(rule, count, is_quick=is_quick):
+            record = _sample_layout(platform, namespace, rule, count)
+        if count and rule.time not in ("", NO_TIME, record.layout.time):
+            text = "%s: `time: %s` under `%s` is ignored, because most documents have no time in that field."
+            log.warning(text, namespace, rule.time, SECTION)
+        layout = build_layout(name, record.layout.time, record.layout.time_format, rule)
+        records[namespace] = replace(record, layout=layout, origin="policy" if stated_rule else "inferred")
+    for rule in rules:
+        if rule not in used_rules:
+            log.warning("`%s` under `%s` matches no collection whose layout can be changed.", rule.pattern, SECTION)
+    return records
+
+
+def _sample_layout(platform: PlatformServer, namespace: str, rule: CollectionRule, count: int) -> LayoutRecord:
+    layout = layout_of(split_namespace(namespace)[1])
+    if rule.time != NO_TIME:
+        found = platform.infer_time(namespace, rule.time) if rule.time else None
+        if found := found or platform.infer_time(namespace):
+            layout = replace(layout, time=found.name, time_format=found.format)
+    return LayoutRecord(layout, stated_time=rule.time, sampled_count=count)
