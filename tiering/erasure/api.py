@@ -21,6 +21,7 @@ from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import (
     SCAN_MEGABYTES_PER_SECOND,
     UNTIL_QUERIED,
+    UNTIL_REPEATED,
     DataSubject,
     OutstandingPlace,
     RunningErasure,
@@ -47,6 +48,7 @@ from tiering.lifecycle.schema import SubjectSurvey, survey_subjects
 from tiering.model import Dataset
 from tiering.model.subjects import IdType, TypedId, derive_ids
 from tiering.model.text import plural
+from tiering.policy.trading_names import ORIGINALS
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
@@ -344,6 +346,8 @@ def _record_clean_objects(
     unclean_places: Collection[str],
 ) -> None:
     """Note which lake objects and whether Redis are free of erased people, so that `reapply_erasures` can skip them."""
+    # A reapplication searches without the documents' `_id`s, which only this run has added.
+    survey = replace(survey, links={name: link for name, link in survey.links.items() if name != ORIGINALS})
     keys = (key for dataset in subject_datasets(stores) for key in lake.object_keys(stores, dataset))
     clean_keys = {key for key in keys if stores.location(key) not in unclean_places}
 
@@ -383,7 +387,8 @@ def _finish_erasures(
     for old_certificate in certificates:
         old_places = [OutstandingPlace(**item) for item in old_certificate["outstanding"]]
         if missing_places is not None:
-            outstanding = [*missing_places, *(item for item in old_places if item.until == UNTIL_QUERIED)]
+            unsearched = [item for item in old_places if item.until in (UNTIL_QUERIED, UNTIL_REPEATED)]
+            outstanding = list(dict.fromkeys((*missing_places, *unsearched)))
         else:
             outstanding = [item for item in old_places if item.store != "region"]
         # A region that is no longer configured was not purged, so it stays outstanding.

@@ -1,7 +1,8 @@
 """Work out the IDs under which each person's rows are stored, before anything is searched or changed.
 
-Most follow from the name (model/subjects.py). Two kinds must be read from the stores: the spellings that a collation
-takes for equal, and the keys of the parent rows whose children moved before the family had a subject.
+Most follow from the name (model/subjects.py). Three kinds must be read from the stores: the spellings that a collation
+takes for equal, the keys of the parent rows whose children moved before the family had a subject, and the `_id`s of the
+documents of TradingAgents-CN that name the person only in their contents.
 """
 
 from __future__ import annotations
@@ -19,11 +20,13 @@ from tiering.erasure.effects import effects_of
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject, KeyedRow, Subjects
 from tiering.erasure.stores import lake as erasure_lake
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.schema import ParentLink, SubjectEffect, SubjectSurvey, list_moved_units, survey_subjects
 from tiering.model import Form
 from tiering.model.subjects import IdType, SubjectColumn, TypedId, canonical_text, simpler_spellings
 from tiering.model.table_time import off_clock
+from tiering.policy.trading_names import ORIGINALS
 from tiering.stores.opening import Stores
 
 SPELLINGS_AT_ONCE = 5000
@@ -77,7 +80,24 @@ def resolve_people(
     for column in survey.subjects.values():
         if column.dataset.parent and column.unknown_until:
             people = _add_parent_keys(stores, column, RowLocator(people, survey, scan_rate), skipped_keys)
+    if column := survey.subjects.get(ORIGINALS):
+        people = _add_document_ids(stores, survey, column, people)
     return RowLocator(people, survey, scan_rate)
+
+
+def _add_document_ids(
+    stores: Stores, survey: SubjectSurvey, column: SubjectColumn, people: Sequence[DataSubject]
+) -> Sequence[DataSubject]:
+    """Add the `_id`s of the documents of TradingAgents-CN that name a person only in their contents.
+
+    Their rows are then erased like the child rows of a parent, by a second column that this adds to the survey.
+    """
+    ids = load_platform().list_document_ids(stores, {person.name for person in people})
+    if not ids:
+        return people
+    id_column = replace(column, name="id", trash_names=("id",), is_foreign_key=True)
+    survey.links = survey.links | {ORIGINALS: ParentLink(id_column, id_column, is_composite=False)}
+    return [person.with_ids(id_column.space, ids.get(person.name, ())) for person in people]
 
 
 def match_spellings(

@@ -237,6 +237,10 @@ UNTIL_QUERIED = "`tiering query` can read it, and the erasure is repeated"
 """
 
 
+UNTIL_REPEATED = "that is resolved, and the erasure is repeated"
+"""The `until` text for copied documents that could not be read. `tiering reconcile` cannot resolve this either."""
+
+
 def soft_delete_limits(url: str, bucket: str) -> list[str]:
     """Return a caveat for the certificate if the storage provider keeps deleted objects by default.
 

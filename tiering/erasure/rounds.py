@@ -24,6 +24,7 @@ from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows, RunningErasure, RunningErasures
 from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import redis as erasure_redis
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import invalidate_cache, read_holds
 from tiering.lifecycle.integrity import advance_marks
@@ -198,6 +199,8 @@ def run_rounds(
             break
 
     samples.erase_samples(stores, erasures.values())
+    names = {person.name for person in erasures}
+    load_platform().rewrite_encrypted(stores, names, locator.finder.find_names, wait_seconds)
 
     # This also covers cached results that do not name the person, and reads that were in progress.
     invalidate_cache(stores)

@@ -18,15 +18,17 @@ import pyarrow as pa
 from tiering import errors
 from tiering.erasure import lake
 from tiering.erasure.effects import effects_of
-from tiering.erasure.plan import OutstandingPlace, Subjects, parse_unit_begin
+from tiering.erasure.plan import UNTIL_REPEATED, OutstandingPlace, Subjects, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores import redis as erasure_redis
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle.lake import UNREADABLE_CLASS
 from tiering.lifecycle.plan import ErasedSubject, ErasureRegistry, nearest_class
 from tiering.lifecycle.schema import SubjectSurvey
 from tiering.model import Dataset, Form
 from tiering.model.subjects import IdType, SubjectColumn, TypedId
 from tiering.model.table_time import off_clock, on_clock
+from tiering.policy.trading_names import ORIGINALS
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket
@@ -92,6 +94,10 @@ def search_stores(
 
     for column in survey.columns:
         effects_of(column.dataset).visit_subjects(stores, column, partial(match, column.dataset))
+    names, problem = load_platform().list_erased_names(stores, registry.covers)
+    result.names |= _match_erased_names(registry, ((TypedId(IdType.TEXT, name), None) for name in names))
+    if problem:
+        result.unreadable.append(OutstandingPlace("dataset", ORIGINALS, problem, UNTIL_REPEATED))
     spaces = {IdType.TEXT, *chain.from_iterable(column.spaces for column in survey.subjects.values())}
     try:
         if erasure_redis.read_marker(stores.heat) != registry.digest:

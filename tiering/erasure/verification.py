@@ -28,6 +28,7 @@ from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import (
     SCAN_MEGABYTES_PER_SECOND,
     UNTIL_QUERIED,
+    UNTIL_REPEATED,
     DataSubject,
     OutstandingPlace,
     PersonRows,
@@ -51,6 +52,7 @@ from tiering.lifecycle.schema import survey_subjects
 from tiering.model import Dataset, Form
 from tiering.model.document_location import DocumentLocation
 from tiering.model.text import plural
+from tiering.policy.trading_names import ORIGINALS
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.inventory import is_kms_copy
@@ -166,10 +168,22 @@ class TraceSearch:
         key_count, key_mentions = erasure_redis.scan_mentions(self._stores.heat, self._finder)
         for (person, kind), count in key_mentions.items():
             self._add_hit([person], f"redis {kind}", plural(count, "key"))
+        self._search_copied_documents()
         counts = (object_count, table_count, collection_count, key_count)
         queried = self._query_datasets()
         proof = ErasureProof(*counts, (), False, tuple(self._limits), queried, tuple(self._unsearched))
         return {person: replace(proof, hits=tuple(hits)) for person, hits in self._hits.items()}
+
+    def _search_copied_documents(self) -> None:
+        """Search the documents of TradingAgents-CN, of which the scans of the stores cannot read the encrypted ones."""
+        by_name = {person.name: person for person in self._finder.people}
+        counts, problem = load_platform().search_documents(self._stores, by_name, self._finder.find_names)
+        for (name, namespace), count in sorted(counts.items()):
+            # The place goes into the certificate, and a collection can be named after a user.
+            place = "a collection" if any(text in namespace for text in by_name) else namespace
+            self._add_hit([by_name[name]], f"{ORIGINALS} of {place}", f"{plural(count, 'document')} with the ID")
+        if problem:
+            self._unsearched.append(OutstandingPlace("dataset", ORIGINALS, problem, UNTIL_REPEATED))
 
     def _query_datasets(self) -> tuple[str, ...]:
         """Query each subject column for the people, and return the names of the datasets whose query succeeded."""

@@ -54,6 +54,32 @@ class Platform(Protocol):
         """Return messages about the data in TradingAgents-CN that erasing the people with these IDs does not remove."""
 
     @abstractmethod
+    def list_document_ids(self, stores: Stores, names: Collection[str]) -> dict[str, set[str]]:
+        """Before an erasure: return the `_id`s of each person's copied documents that lack them as `subject`."""
+
+    @abstractmethod
+    def rewrite_encrypted(
+        self, stores: Stores, names: Collection[str], find: Callable[[bytes], Collection[str]], wait_seconds: float
+    ) -> None:
+        """After an erasure: stop using the encrypted objects that contain a document which it has deleted.
+
+        `find` returns those of the IDs that occur in some bytes.
+
+        Raises:
+            LeaseHeld: a round of `tiering adopt` did not end in time.
+        """
+
+    @abstractmethod
+    def search_documents(
+        self, stores: Stores, names: Collection[str], find: Callable[[bytes], Collection[str]]
+    ) -> tuple[Counter[tuple[str, str]], str]:
+        """Count the copied documents that contain an ID, by (ID, collection), and say what could not be read."""
+
+    @abstractmethod
+    def list_erased_names(self, stores: Stores, is_erased: Callable[[str, datetime], bool]) -> tuple[set[str], str]:
+        """After a restore: return the erased people that copied documents name, and say what could not be read."""
+
+    @abstractmethod
     def name_collections(self, stores: Stores) -> dict[str, str]:
         """Map the names by which a query may refer to a copied collection to its `database.collection`."""
 

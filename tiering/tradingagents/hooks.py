@@ -52,6 +52,26 @@ class TradingPlatform(Platform):
         return adoption.list_erasure_limits(stores, names)
 
     @override
+    def list_document_ids(self, stores: Stores, names: Collection[str]) -> dict[str, set[str]]:
+        return adoption.list_document_ids(stores, names)
+
+    @override
+    def rewrite_encrypted(
+        self, stores: Stores, names: Collection[str], find: Callable[[bytes], Collection[str]], wait_seconds: float
+    ) -> None:
+        adoption.rewrite_encrypted(stores, names, find, wait_seconds)
+
+    @override
+    def search_documents(
+        self, stores: Stores, names: Collection[str], find: Callable[[bytes], Collection[str]]
+    ) -> tuple[Counter[tuple[str, str]], str]:
+        return adoption.search_documents(stores, names, find)
+
+    @override
+    def list_erased_names(self, stores: Stores, is_erased: Callable[[str, datetime], bool]) -> tuple[set[str], str]:
+        return adoption.list_erased_names(stores, is_erased)
+
+    @override
     def name_collections(self, stores: Stores) -> dict[str, str]:
         return adoption.name_collections(stores)
 

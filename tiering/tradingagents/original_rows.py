@@ -38,13 +38,15 @@ def select_rows(
     now: datetime,
     among: tuple[str, Sequence[str]] = ("", ()),
     clauses: str = "",
+    has_hidden: bool = False,
 ) -> Iterator[tuple[Any, ...]]:
     """Select rows within bounds. `among` is an expression and the values that it may have, if there are any.
 
-    `clauses` is SQL that follows the last condition.
+    `clauses` is SQL that follows the last condition. `has_hidden` adds the rows that were overwritten after their
+    time range had left the hot tier.
     """
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in select_list)
-    scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
+    scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now, is_piecewise=has_hidden)
     # Literals, because binding thousands of parameters takes longer than the query.
     conditions = []
     for bound in bounds:

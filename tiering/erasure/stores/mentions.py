@@ -82,6 +82,10 @@ class MentionFinder:
                     people |= self._owners[number]
         return people
 
+    def find_names(self, value: bytes) -> set[str]:
+        """Like `find_people`, but return the people's IDs."""
+        return {person.name for person in self.find_people(value)}
+
     def count_values(self, column: pa.Array, rule: MatchRule = MatchRule.WORD) -> Counter[DataSubject]:
         """Count the values of a string or binary array that mention each person."""
         if column.null_count == len(column):

@@ -9,6 +9,10 @@ from .exports import install_exported_datasets as install_exported_datasets
 from .exports import load_export as load_export
 from .exports import read_documents as read_documents
 from .exports import require_usable_documents as require_usable_documents
+from .people import list_document_ids as list_document_ids
+from .people import list_erased_names as list_erased_names
+from .people import rewrite_encrypted as rewrite_encrypted
+from .people import search_documents as search_documents
 from .plan.databases import CHOICE_HINT as CHOICE_HINT
 from .queries import name_collections as name_collections
 from .queries import read_collection as read_collection

@@ -29,6 +29,7 @@ from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption import state
 from tiering.tradingagents.adoption.databases import discover_databases
 from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
+from tiering.tradingagents.adoption.layouts import read_layout_lookup
 from tiering.tradingagents.adoption.plan.databases import CHOICE_HINT, DatabaseRole, DatabaseRoles, base_name
 from tiering.tradingagents.adoption.plan.layouts import is_known
 from tiering.tradingagents.adoption.plan.routes import DATASET_OF, DATASETS, is_watched
@@ -168,7 +169,7 @@ def restore(
     roles = ledger.read_roles(stores) or DatabaseRoles()
     # MONGODB_DATABASE may be only the base of the name that the platform uses.
     expected = set(target.named) - {MAIN_DATABASE, *roles.kept, *map(base_name, roles.kept)}
-    results = originals_restore.restore(store, target.server, expected, now, progress, at)
+    results = originals_restore.restore(store, target.server, expected, now, progress, at, read_layout_lookup(stores))
     for name in sorted(set(roles.having(DatabaseRole.UNDECIDED)) - set(roles.kept)):
         problem = (
             "this database may belong to TradingAgents-CN, but was never copied. Restore it from a backup of the server"

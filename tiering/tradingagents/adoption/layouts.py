@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 from tiering.policy.adoption import NO_TIME, SECTION, CollectionRule, parse_rules
 from tiering.settings import read_policies
 from tiering.stores.mongo.server.connection import split_namespace
 from tiering.stores.opening import Stores
+from tiering.tradingagents.adoption import state
 from tiering.tradingagents.adoption.plan.layouts import LayoutRecord, build_layout, find_rule, is_known, layout_of
+from tiering.tradingagents.adoption.plan.users import CONFIGURATIONS
+from tiering.tradingagents.adoption.stores import ledger
 from tiering.tradingagents.adoption.stores.mongo import PlatformServer
+from tiering.tradingagents.originals.plan import CollectionLayout
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +56,20 @@ def decide_layouts(
         if rule not in used_rules:
             log.warning("`%s` under `%s` matches no collection whose layout can be changed.", rule.pattern, SECTION)
     return records
+
+
+def read_layout_lookup(stores: Stores) -> Callable[[str], CollectionLayout]:
+    """Return a function from a namespace to its recorded layout, with the users that Tiering has copied."""
+    records = ledger.read_layouts(stores) if ledger.is_installed(stores) else {}
+    aliases = state.user_ids(stores) if stores.policies.dataset(CONFIGURATIONS) else {}
+    aliases = aliases | {user: user for user in aliases.values()}
+
+    @cache
+    def find_layout(namespace: str) -> CollectionLayout:
+        record = records.get(namespace)
+        return replace(record.layout if record else layout_of(split_namespace(namespace)[1]), aliases=aliases)
+
+    return find_layout
 
 
 def _sample_layout(platform: PlatformServer, namespace: str, rule: CollectionRule, count: int) -> LayoutRecord:

@@ -21,6 +21,7 @@ from tiering.lifecycle.planning import require_dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_one, identifier
+from tiering.stores.postgres.partitions import relation_exists
 from tiering.tradingagents.adoption.plan.routes import STATE_ROUTES
 from tiering.tradingagents.adoption.plan.users import (
     CONFIGURATIONS,
@@ -99,7 +100,7 @@ def user_ids(stores: Stores) -> dict[str, str]:
     """Map the names of existing users to their ids."""
     statement = "SELECT settings ->> 'username', user_id FROM hot.user_configurations WHERE settings ? 'username'"
     with stores.hot.transaction("read", "user names", read_only=True) as connection:
-        return dict(fetch(connection, statement))
+        return dict(fetch(connection, statement)) if relation_exists(connection, "hot.user_configurations") else {}
 
 
 def rows_since(stores: Stores, at: datetime) -> Iterator[tuple[str, int]]:

@@ -56,11 +56,18 @@ class ConfidentialObjects:
         for original in part:
             by_subject[original.ref.subject].append(original)
         for originals in by_subject.values():
-            name = None
-            if self.vault:
-                name = PREFIX + secrets.token_hex(16)
-                self.vault.put(name, b"".join(original.document for original in originals))
+            name = self.put_object(original.document for original in originals) if self.vault else None
             yield from (Original(original.ref._replace(vault=name), b"") for original in originals)
+
+    def put_object(self, documents: Iterable[bytes]) -> str:
+        """Store documents as one new object, and return its name."""
+        name = PREFIX + secrets.token_hex(16)
+        self.require_vault().put(name, b"".join(documents))
+        return name
+
+    def read_object(self, name: str) -> Iterator[bytes]:
+        """Return all documents of an object, also those that no row refers to any longer."""
+        return split_documents(self.require_vault().read(name, limit=OBJECT_BYTES_MAX))
 
     def read(self, refs: Iterable[VersionReference]) -> Iterator[Original]:
         """Yield the given versions, except those whose object is gone. Raises SettingsError without the backup key."""
@@ -70,7 +77,7 @@ class ConfidentialObjects:
                 by_object[ref.vault][ref.id] = ref
         for name, refs_by_id in by_object.items():
             with suppress(errors.NotFound):
-                for document in split_documents(self.require_vault().read(name, limit=OBJECT_BYTES_MAX)):
+                for document in self.read_object(name):
                     if match := refs_by_id.get(identity_of(document)):
                         yield Original(match, document)
 

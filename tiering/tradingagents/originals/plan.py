@@ -33,7 +33,12 @@ PART_BYTES = 8 << 20
 TEXT_LENGTH_MAX = 200
 """Longer keys and `_id`s are hashed, because an index entry of PostgreSQL has at most 2,704 bytes."""
 
+ID_TEXT_LENGTH_MAX = 200
+"""A user's ID inside text of up to this length, as in `chat_<ID>`, is a reference. Longer text only mentions them."""
+
 _CONTAINERS = (dict, list)
+_OBJECT_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
+_OWNER_FIELD = re.compile(r"(?i)(user|owner)_?ids?$|^owner$")
 _SECRET = re.compile(
     r"(?i:passw|pwd$|secret(?!ar)|(api|access|app|license|private)[_-]?key|credential|authorization|cookie|webhook|jwt"
     r"|(^|[_-])token$)|[a-z]Token$"
@@ -49,8 +54,8 @@ class CollectionLayout:
     Attributes:
         keys: the field by which documents are stored together, such as a stock code.
         time: the field by which they age. Without one they are current state, of which only the last version is kept.
-        subjects: the field that identifies a person, for erasure.
-        aliases: another name of a person → their id.
+        subjects: the field that identifies a person, for erasure. Without any, the documents are about nobody.
+        aliases: each known name or id of a person → their id.
         is_confidential: all documents go to the vault, not only those with a field such as a password.
         time_format, time_zone: how a time that is not a BSON date is read. Without a format, it is ISO text in UTC.
     """
@@ -91,11 +96,65 @@ def locate_document(
         at = EPOCH
     key = _first_value(values, layout.keys)
     person = _first_value(values, layout.subjects)
+    if person is None and layout.subjects:
+        owners, other_ids = find_people(layout, values)
+        candidates = owners or {text for text in other_ids if text in layout.aliases}
+        person = candidates.pop() if len(candidates) == 1 else None
 
     # PostgreSQL's text cannot contain NUL.
     subject = None if person is None else layout.aliases.get(str(person), str(person)).replace("\0", "\ufffd")
     series = storable_key(key) if isinstance(key, str) else ""
     return VersionReference(series, at, identity, digest_of(document), len(document), subject)
+
+
+def find_people(layout: CollectionLayout, values: Mapping[str, Any]) -> tuple[set[str], set[str]]:
+    """Return the IDs of a document's owners, and all ObjectIds in it, at any depth and also as text.
+
+    The owners are in the layout's `subjects`, or else in fields with a name such as `owner_user_id`.
+    """
+    owners: set[str] = set()
+    object_ids: set[str] = set()
+    _collect_ids(values, owners, object_ids, is_owner=False)
+    if (stated := _first_value(values, layout.subjects)) is not None:
+        owners = {str(stated)}
+    elif (identity := str(values.get("_id"))) in object_ids and identity in layout.aliases:
+        owners = {identity}
+    return {layout.aliases.get(owner, owner) for owner in owners}, object_ids
+
+
+def people_of(layout: CollectionLayout, values: Mapping[str, Any]) -> set[str]:
+    """Return the IDs whose erasure removes a document.
+
+    These are all IDs in it, unless it is owned by an account: one user's erasure must not delete another's document.
+    """
+    if not layout.subjects:
+        return set()
+    owners, object_ids = find_people(layout, values)
+    return owners if any(map(_OBJECT_ID.fullmatch, owners)) else owners | object_ids
+
+
+def _collect_ids(value: Any, owners: set[str], object_ids: set[str], *, is_owner: bool) -> None:
+    if isinstance(value, dict):
+        for name, item in value.items():
+            is_owner_field, ids_in_name = _read_field_name(name)
+            object_ids.update(ids_in_name)
+            _collect_ids(item, owners, object_ids, is_owner=is_owner_field)
+    elif isinstance(value, list):
+        for item in value:
+            if type(item) is not float:  # an embedding has thousands
+                _collect_ids(item, owners, object_ids, is_owner=is_owner)
+    elif isinstance(value, str) or hasattr(value, "generation_time"):
+        text = str(value)
+        if len(text) <= ID_TEXT_LENGTH_MAX:
+            object_ids.update(_OBJECT_ID.findall(text))
+            if is_owner and text:
+                owners.add(text)
+
+
+@lru_cache(maxsize=10_000)
+def _read_field_name(name: str) -> tuple[bool, list[str]]:
+    """Return whether a field names an owner, and the ObjectIds in its name, as in a map by user."""
+    return _OWNER_FIELD.search(name) is not None, _OBJECT_ID.findall(name)
 
 
 def created_at(values: Mapping[str, Any]) -> datetime | None:

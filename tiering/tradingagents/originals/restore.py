@@ -20,9 +20,10 @@ from tiering.stores.mongo.server.connection import CollectionShape, split_namesp
 from tiering.stores.scratch_database import scratch_database
 from tiering.tradingagents.originals import table
 from tiering.tradingagents.originals.mirror import CATALOG, load_index, read_catalog, uuids_of
-from tiering.tradingagents.originals.plan import DELETED, WITHHELD, batch_by_size, digest_of, size_of
+from tiering.tradingagents.originals.plan import DELETED, WITHHELD, CollectionLayout, batch_by_size, digest_of, size_of
 from tiering.tradingagents.originals.retention import require_unexpired
-from tiering.tradingagents.originals.store import Originals
+from tiering.tradingagents.originals.store import Originals, is_erased
+from tiering.tradingagents.originals.stores.documents import try_decode
 from tiering.tradingagents.originals.stores.index import VersionIndex
 from tiering.tradingagents.originals.stores.server import SourceServer
 from tiering.tradingagents.stubs.plan.manifest import MICROSECOND
@@ -60,10 +61,12 @@ def restore(
     now: datetime,
     progress: Callable[[int, str], None],
     at: datetime | None = None,
+    layout_of: Callable[[str], CollectionLayout] = lambda namespace: CollectionLayout(),
 ) -> list[RestoredCollection]:
     """Restore every kept database under its own name, without deleted documents and those of erased people.
 
     With `at`, dated documents are restored as they were kept at that time, also those that were deleted later.
+    `layout_of` says where a collection's documents name people, also those whose row has no `subject`.
     Each collection is read back and compared. A killed restore can be run again; nothing is ever dropped.
 
     Raises:
@@ -94,7 +97,7 @@ def restore(
             if name not in existing:
                 dump.create_collection(server, name, shape.options, late_options=LATE_OPTIONS)
             if shape.kind == "collection":
-                _load_collection(store, server, index, results[name], now, progress)
+                _load_collection(store, server, index, results[name], layout_of(name), now, progress)
 
         for name, shape in shapes.items():
             progress(0, f"indexes of {name}")
@@ -166,6 +169,7 @@ def _load_collection(
     server: SourceServer,
     index: VersionIndex,
     result: RestoredCollection,
+    layout: CollectionLayout,
     now: datetime,
     progress: Callable[[int, str], None],
 ) -> None:
@@ -175,12 +179,17 @@ def _load_collection(
     refs = (ref for ref in index.unseen_refs(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
     for part in batch_by_size(refs, size_of):
         saved_refs = [ref for ref in part if ref.version != WITHHELD]
-        documents = [original.document for original in store.find(name, saved_refs, now)]
+        found = store.find(name, saved_refs, now)
+        documents = [
+            document
+            for ref, document in found
+            if not (registry.requests and is_erased(registry, layout, ref, try_decode(document) or {}))
+        ]
         if documents:
             dump.insert_documents(server, name, RawBatch.from_documents(documents))
         checksum += sum(int(digest_of(document), 16) for document in documents)
         result.documents += len(documents)
-        result.missing += len(part) - len(documents)
+        result.missing += len(part) - len(found)
         progress(len(part), name)
 
     # A sum of hashes does not depend on the order in which the server returns the documents.

@@ -7,9 +7,11 @@ retention.py expires the superseded versions that no stub names.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import cache
+from itertools import product
+from typing import Any
 
 from tiering import errors
 from tiering.context.schemas import SHIPPED
@@ -32,6 +34,7 @@ from tiering.tradingagents.originals.plan import (
     created_at,
     has_secret,
     locate_document,
+    people_of,
     size_of,
 )
 from tiering.tradingagents.originals.stores import ledger
@@ -43,6 +46,16 @@ HOW_TO_ADD = f"Copy the dataset `{ORIGINALS}` from {SHIPPED.parent / 'policies.y
 def has_originals(policies: Policies) -> bool:
     """Return whether the policy defines the `originals` dataset, which policies of earlier releases lack."""
     return any(is_originals(dataset.name, dataset.key) for dataset in policies.datasets)
+
+
+def is_erased(
+    registry: ErasureRegistry, layout: CollectionLayout, ref: VersionReference, values: Mapping[str, Any]
+) -> bool:
+    """Return whether an erasure covers a document, whose decoded form is `values`."""
+    names = people_of(layout, values) | ({ref.subject} if ref.subject else set())
+    # Both times count: a local time that is stored as UTC can be hours later than an erasure that followed it.
+    times = {ref.at, created_at(values) or ref.at}
+    return any(registry.covers(name, at) for name, at in product(names, times))
 
 
 class Originals:
@@ -146,9 +159,7 @@ class Originals:
         for document in documents:
             values = try_decode(document)
             ref = locate_document(layout, identity_of(document), values or {}, document)
-            # Both times count: a local time that is stored as UTC can be hours later than an erasure that followed it.
-            times = (ref.at, created_at(values or {}) or ref.at) if ref.subject and registry.requests else ()
-            if any(registry.covers(ref.subject or "", at) for at in times):
+            if registry.requests and is_erased(registry, layout, ref, values or {}):
                 continue
 
             # A document that cannot be decoded cannot be checked for secrets, so it counts as confidential.

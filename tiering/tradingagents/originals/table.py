@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pyarrow as pa
+from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle import create_units
 from tiering.lifecycle.planning import read_grid
 from tiering.lifecycle.schema import read_layout
-from tiering.model import Dataset
+from tiering.model import Column, Dataset
 from tiering.policy.spans import EPOCH
 from tiering.query import BoundFilter
 from tiering.stores.arrow.types import arrow_schema
@@ -47,7 +49,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
         saved_at: datetime = fetch_value(connection, "SELECT now()")
         saved = (saved_at - EPOCH) // timedelta(microseconds=1)
         names = [f"{ref.version}@{saved}" if ref in repeated else ref.version for ref in refs]
-        values = {
+        values: dict[str, Sequence[Any]] = {
             "namespace": [namespace] * count,
             "series": keys,
             "ts": times,
@@ -62,19 +64,40 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
             "vault": vaults,
             "document": [row.document or None for row in rows],
         }
-        schema = arrow_schema(columns)
-        batch = pa.record_batch([values.get(name, [None] * count) for name in schema.names], schema=schema)
-
-        execute(connection, "CREATE TEMP TABLE saved (LIKE hot.originals) ON COMMIT DROP")
-        write_rows(connection, "saved", columns, [batch])
-        bypass_guard(connection)
-        execute(connection, _UPSERT)
+        _upsert(connection, columns, values)
 
         # Record this before the commit, so that a crash cannot leave rows that the next pass does not know to convert.
         if keeps_older:
             ledger.note_unconverted(stores, namespace, saved)
         connection.commit()
     return saved
+
+
+def replace_vault(stores: Stores, dataset: Dataset, old_name: str, new_name: str, now: datetime) -> None:
+    """Make the rows that name one encrypted object name another. Their times of saving stay as they are."""
+    names = ("ts", "saved_at", "namespace", "series", "id", "version", "digest", "deleted", "subject", "size")
+    select_list = ", ".join(("epoch_us(ts)", "epoch_us(saved_at)", *names[2:]))
+    rows = list(select_rows(stores, dataset, select_list, [BoundFilter("vault", "=", (old_name,))], now))
+    values: dict[str, Sequence[Any]] = dict(zip(names, zip(*rows, strict=True), strict=True))
+    for name in names[:2]:
+        values[name] = [EPOCH + timedelta(microseconds=at) for at in values[name]]
+    values["vault"] = [new_name] * len(rows)
+    create_units(stores, dataset, sorted(set(map(read_grid(stores, dataset).unit_at, set(values["ts"])))))
+    columns = read_layout(stores, dataset).live
+    with closing(stores.hot.connect(f"save {dataset.name}")) as connection, map_errors("save", dataset.name):
+        _upsert(connection, columns, values)
+        connection.commit()
+
+
+def _upsert(connection: Connection, columns: Sequence[Column], values: Mapping[str, Sequence[Any]]) -> None:
+    """Insert or overwrite rows that are given by column. The other columns are NULL."""
+    schema = arrow_schema(columns)
+    nulls = [None] * len(values["id"])
+    batch = pa.record_batch([values.get(name, nulls) for name in schema.names], schema=schema)
+    execute(connection, "CREATE TEMP TABLE saved (LIKE hot.originals) ON COMMIT DROP")
+    write_rows(connection, "saved", columns, [batch])
+    bypass_guard(connection)
+    execute(connection, _UPSERT)
 
 
 def bounds_around(namespace: str, refs: Sequence[VersionReference]) -> list[BoundFilter]:

@@ -11,6 +11,7 @@ from functools import cached_property
 from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.plan import ErasureRegistry
 from tiering.lifecycle.planning import require_dataset
+from tiering.model.subjects import PARENT_KEY_PREFIX, TypedId
 from tiering.policy.spans import EPOCH
 from tiering.policy.trading_names import ORIGINALS
 from tiering.query import BoundFilter
@@ -29,6 +30,8 @@ from tiering.tradingagents.stubs.plan.manifest import (
 )
 
 MEMBERS_AT_ONCE = 20_000
+_ERASED_DOCUMENTS = PARENT_KEY_PREFIX + ORIGINALS
+"""The kind of ID under which an erasure records the `_id`s of the documents that it found by their contents."""
 
 
 @dataclass(slots=True)
@@ -83,7 +86,7 @@ class StubResolver:
             elif absent_members := [member for member in manifest.members if member not in named]:
                 # The digest covers all members together, so it cannot confirm any later row now.
                 result.found = [named[member] for member in manifest.members if member in named]
-                result.missing = [member for member in absent_members if not self._is_erased(member)]
+                result.missing = [member for member in absent_members if not self._was_erased(member)]
             else:
                 # Every member has a row, yet the digest differs. Any of the rows could be the wrong one.
                 result.missing = list(manifest.members)
@@ -148,6 +151,10 @@ class StubResolver:
             is_intact = not self._has_documents or digest_of(row.document) == row.ref.version
             if is_intact and row.ref.version not in (DELETED, WITHHELD):
                 yield row, saved
+
+    def _was_erased(self, member: StubMember) -> bool:
+        """Return whether an erasure explains a member's absence. It may have found the document by its contents."""
+        return self._is_erased(member) or bool(self._registry.recognize(TypedId(_ERASED_DOCUMENTS, member.id)))
 
     def _is_erased(self, member: StubMember | VersionReference) -> bool:
         """Return whether an erasure covers a member."""

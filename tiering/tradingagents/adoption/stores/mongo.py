@@ -188,10 +188,11 @@ class PlatformServer:
         self.server.names = list(self.databases)
 
     def user_ids(self, database: str) -> dict[str, str]:
-        """Map the names of a database's users to their ids."""
+        """Map the names and ids of a database's users to their ids."""
         with map_errors("read", "users"):
             users = self._by_database("users")[database].find({}, ["username"]).sort("_id", ASCENDING)
-            return {str(user.get("username")): str(user["_id"]) for user in users}
+            names = {str(user["_id"]): str(user.get("username")) for user in users}
+        return {name: user for user, name in names.items()} | {user: user for user in names}
 
     def collections(self) -> list[CollectionStats]:
         """List the non-empty collections, sorted by name."""

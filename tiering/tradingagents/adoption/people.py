@@ -1,0 +1,226 @@
+"""Find people in the contents of the copied documents, including the encrypted ones, for an erasure.
+
+An erasure deletes the rows of `originals` whose column `subject` is the person. That misses a document which names
+several users, or which was copied by an earlier release or before its user was known. Such documents are found here,
+and the erasure then deletes them by `_id`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from tiering import errors
+from tiering.model.text import plural
+from tiering.policy.spans import EPOCH
+from tiering.query import BoundFilter
+from tiering.stores.advisory_locks import Lock
+from tiering.stores.mongo.server.connection import split_namespace
+from tiering.stores.opening import Stores
+from tiering.tradingagents.adoption.layouts import read_layout_lookup
+from tiering.tradingagents.adoption.plan.routes import is_volatile
+from tiering.tradingagents.original_rows import select_rows
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.mirror import CATALOG
+from tiering.tradingagents.originals.plan import find_people, people_of
+from tiering.tradingagents.originals.store import Originals, has_originals
+from tiering.tradingagents.originals.stores.documents import OBJECT_ID_PATTERN, identity_of, try_decode
+from tiering.tradingagents.stubs.plan.manifest import MICROSECOND
+
+log = logging.getLogger(__name__)
+
+FindNames = Callable[[bytes], Collection[str]]
+"""Returns the IDs, among those that are searched for, which occur anywhere in some bytes."""
+
+_ALL_ROWS = (BoundFilter("ts", ">=", (EPOCH,)),)
+
+
+class _Row(NamedTuple):
+    namespace: str
+    id: str
+    subject: str | None
+    at: datetime
+
+
+class _StoredDocuments:
+    """Reads the copied documents that can be about a person. Market data is left to the erasure's search of raw bytes.
+
+    Attributes:
+        problem: what could not be read; empty if everything was.
+    """
+
+    def __init__(self, stores: Stores) -> None:
+        self.store = Originals(stores)
+        self.layout_of = read_layout_lookup(stores)
+        self.now = datetime.now(UTC)
+        self.problem = ""
+
+    def select(self, select_list: str, bounds: Collection[BoundFilter] = _ALL_ROWS, **options: Any) -> Iterator[Any]:
+        """Select from `originals` in all tiers."""
+        return select_rows(self.store.stores, self.store.dataset, select_list, list(bounds), self.now, **options)
+
+    def list_personal_namespaces(self) -> list[str]:
+        """List the collections whose documents can name a person."""
+        namespaces = {namespace for (namespace,) in self.select("DISTINCT namespace")} - {CATALOG}
+        return sorted(namespace for namespace in namespaces if self.layout_of(namespace).subjects)
+
+    def read_rows(self, **options: Any) -> Iterator[tuple[_Row, bytes]]:
+        """Yield every stored version with its document. A failure is recorded in `problem` instead of raised."""
+        try:
+            if namespaces := self.list_personal_namespaces():
+                bounds = [BoundFilter("namespace", "=", tuple(namespaces))]
+                for document, *fields in self.select(f"document, {_ROW}", bounds, **options):
+                    if document:
+                        yield _to_row(fields), document
+            for _, rows, documents in self.read_objects(**options):
+                for document in documents:
+                    yield from ((row, document) for row in rows.get(identity_of(document), ()))
+        except errors.TieringError as exc:
+            # A server's message can quote a value, and the certificate must not.
+            log.warning("The copied documents of TradingAgents-CN cannot be searched: %s", exc.cause)
+            self.problem = f"reading the copied documents fails with {type(exc).__name__}"
+
+    def read_objects(self, **options: Any) -> Iterator[tuple[str, dict[str, list[_Row]], list[bytes]]]:
+        """Yield each encrypted object that is in use: its name, its rows by `_id`, and all of its documents."""
+        by_object = defaultdict[str, dict[str, list[_Row]]](dict)
+        for name, *fields in self.select(f"vault, {_ROW}", [BoundFilter("vault", ">", ("",))], **options):
+            row = _to_row(fields)
+            by_object[name].setdefault(row.id, []).append(row)
+        unread_count = 0
+        for name, rows in by_object.items():
+            try:
+                documents = list(self.store.confidential.read_object(name))
+            except (errors.PermanentError, errors.VerificationError):
+                unread_count += len(rows)
+                self.problem = (
+                    f"{plural(unread_count, 'encrypted document')} cannot be read; check TIERING_BACKUP_KEY and the "
+                    "backup location"
+                )
+            else:
+                yield name, rows, documents
+
+
+_ROW = "namespace, id, subject, epoch_us(ts)"
+
+
+def _to_row(fields: list[Any]) -> _Row:
+    namespace, identity, subject, at = fields
+    return _Row(namespace, identity, subject, EPOCH + at * MICROSECOND)
+
+
+def _open_documents(stores: Stores) -> _StoredDocuments | None:
+    is_installed = has_originals(stores.policies) and Originals(stores).is_installed()
+    return _StoredDocuments(stores) if is_installed else None
+
+
+def list_document_ids(stores: Stores, names: Collection[str]) -> dict[str, set[str]]:
+    """Return the `_id`s of each person's documents that the column `subject` does not show. Read-only.
+
+    An `_id` is left out if somebody else's document has it too. The search for traces then reports the document.
+    """
+    if not (stored := _open_documents(stores)):
+        return {}
+    # (person, `_id`) → the collections and subjects of the rows that may be deleted with it
+    own_rows = defaultdict[tuple[str, str], set[tuple[str, str | None]]](set)
+    # An overwritten row shows again when the row that hides it is deleted.
+    for row, document in stored.read_rows(has_hidden=True):
+        for name in people_of(stored.layout_of(row.namespace), try_decode(document) or {}).intersection(names):
+            if name != row.subject:
+                collection = split_namespace(row.namespace)[1]
+                own_rows[name, row.id] |= {(collection, row.subject), (collection, None)}
+    if not own_rows:
+        return {}
+
+    all_rows = defaultdict[str, set[tuple[str, str | None]]](set)
+    among = ("id", [identity for _, identity in own_rows])
+    for namespace, identity, subject in stored.select("namespace, id, subject", among=among, has_hidden=True):
+        all_rows[identity].add((split_namespace(namespace)[1], subject))
+    ids = defaultdict[str, set[str]](set)
+    for (name, identity), allowed in own_rows.items():
+        if all(subject == name for _, subject in all_rows[identity] - allowed):
+            ids[name].add(identity)
+    return dict(ids)
+
+
+def search_documents(stores: Stores, names: Collection[str], find: FindNames) -> tuple[Counter[tuple[str, str]], str]:
+    """Count the copied documents that contain each person's ID, by (ID, namespace), and say what could not be read."""
+    if not (stored := _open_documents(stores)):
+        return Counter(), ""
+    found = set()
+    for row, document in stored.read_rows():
+        found |= {(name, row.namespace, row.id) for name in _find_names(stored, row.namespace, document, names, find)}
+    if not stored.problem:
+        for _, namespace, _, leftovers in _find_leftovers(stored, names, find):
+            found |= {(name, namespace, identity) for name, identity in leftovers}
+    return Counter((name, namespace) for name, namespace, _ in found), stored.problem
+
+
+def rewrite_encrypted(stores: Stores, names: Collection[str], find: FindNames, wait_seconds: float) -> None:
+    """Move other documents out of each encrypted object that contains an erased one, so that the object can expire.
+
+    Raises:
+        LeaseHeld: a round of `tiering adopt` did not end in time.
+    """
+    if not (stored := _open_documents(stores)):
+        return
+    # A round could overwrite one of the rows between reading and writing it.
+    with stores.warm.hold_session_lock(Lock.ADOPT, "wait for", "`tiering adopt`", wait_seconds):
+        try:
+            for old_name, _, kept_documents, _ in _find_leftovers(stored, names, find):
+                new_name = stored.store.confidential.put_object(kept_documents)
+                table.replace_vault(stores, stored.store.dataset, old_name, new_name, stored.now)
+        except errors.TieringError as exc:  # the search for traces reports what remains
+            log.warning("Encrypted documents could not be separated from the erased ones: %s", exc.cause)
+
+
+def list_erased_names(stores: Stores, is_erased: Callable[[str, datetime], bool]) -> tuple[set[str], str]:
+    """Return the erased people who have documents without their `subject`, and say what could not be read."""
+    if not (stored := _open_documents(stores)):
+        return set(), ""
+    names = set()
+    clauses = f"AND NOT regexp_full_match(coalesce(subject, ''), '{OBJECT_ID_PATTERN}')"
+    for row, document in stored.read_rows(clauses=clauses):
+        people = people_of(stored.layout_of(row.namespace), try_decode(document) or {})
+        names |= {name for name in people if is_erased(name, row.at)}
+    return names, stored.problem
+
+
+def list_unowned(stores: Stores) -> list[str]:
+    """List the collections that can be about people, and have documents without a known owner. Raises like `query`."""
+    if not (stored := _open_documents(stores)):
+        return []
+    rows = stored.select("DISTINCT namespace", clauses="AND subject IS NULL AND NOT deleted")
+    namespaces = {namespace for (namespace,) in rows} - {CATALOG}
+    names = {split_namespace(namespace)[1] for namespace in namespaces if stored.layout_of(namespace).subjects}
+    return sorted(name for name in names if not is_volatile(name))
+
+
+def _find_names(
+    stored: _StoredDocuments, namespace: str, document: bytes, names: Collection[str], find: FindNames
+) -> set[str]:
+    """Return the IDs that a document contains, whoever owns it."""
+    owners, object_ids = find_people(stored.layout_of(namespace), try_decode(document) or {})
+    return (owners | object_ids).intersection(names).union(find(document))
+
+
+def _find_leftovers(
+    stored: _StoredDocuments, names: Collection[str], find: FindNames
+) -> Iterator[tuple[str, str, list[bytes], set[tuple[str, str]]]]:
+    """Yield the encrypted objects that are in use, and also have a document of the people that no row refers to.
+
+    Each comes as its name, its namespace, the documents in use, and (ID, `_id`) for the others.
+    """
+    for object_name, rows, documents in stored.read_objects():
+        namespace = next(iter(rows.values()))[0].namespace
+        kept_documents = []
+        leftovers = set()
+        for document in documents:
+            if (identity := identity_of(document)) in rows:
+                kept_documents.append(document)
+            else:
+                leftovers |= {(name, identity) for name in _find_names(stored, namespace, document, names, find)}
+        if leftovers:
+            yield object_name, namespace, kept_documents, leftovers
