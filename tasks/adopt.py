@@ -24,7 +24,13 @@ from tiering.settings import load_settings
 from tiering.tradingagents import adoption
 
 if TYPE_CHECKING:
-    from tiering.tradingagents.adoption import ComparisonResult, ConversionCounts, PlatformServer, Result
+    from tiering.tradingagents.adoption import (
+        CollectionCoverage,
+        ComparisonResult,
+        ConversionCounts,
+        PlatformServer,
+        Result,
+    )
     from tiering.tradingagents.adoption.api import FollowRound
 
 
@@ -63,6 +69,7 @@ def verify() -> Result:
     with open_task_stores() as stores, _open_platform() as platform:
         results, counts = adoption.api.verify(stores, platform, _ignore_progress)
         findings = adoption.check_adoption(stores, platform, _ignore_progress)
+        _show_coverage(adoption.report_coverage(stores, platform))
     problems = [
         f"{result.dataset}: {result.missing:,} missing, {result.different:,} different"
         for result in results
@@ -118,6 +125,22 @@ def show_collections(step: str, counts: Sequence[ConversionCounts]) -> None:
         f"{plural(sum(stats.documents for stats in counts), 'document')} read; {aside_count:,} set aside as unusable."
     )
     publish_table(rows, artifact_key("adopt", step, "collections"), text)
+
+
+def _show_coverage(coverage: Sequence[CollectionCoverage]) -> None:
+    """Publish how each collection is kept, and whether it can be queried and was compared."""
+    rows = [
+        {
+            "collection": row.collection,
+            "kept as": row.kept,
+            "time field": row.time,
+            "SQL table": ", ".join(row.tables) or "no",
+            "compared": "yes" if row.is_compared else "no",
+        }
+        for row in coverage
+    ]
+    text = f"{plural(len(rows), 'collection')}, of which {sum(not row.is_compared for row in coverage):,} not compared."
+    publish_table(rows, artifact_key("adopt", "verify", "coverage"), text)
 
 
 def _format_counts(flaws: Counter[str]) -> str:

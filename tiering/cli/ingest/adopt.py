@@ -21,7 +21,13 @@ from tiering.model.text import format_bytes
 if TYPE_CHECKING:
     from tiering.lifecycle.plan import PastRetention
     from tiering.stores.opening import Stores
-    from tiering.tradingagents.adoption import ComparisonResult, ConversionCounts, DatabaseReport, PlatformServer
+    from tiering.tradingagents.adoption import (
+        CollectionCoverage,
+        ComparisonResult,
+        ConversionCounts,
+        DatabaseReport,
+        PlatformServer,
+    )
 
 app = typer.Typer(
     help="Copy, restore or migrate the database of TradingAgents-CN.\n\nSee docs/tradingagents/adopting.md.",
@@ -167,6 +173,8 @@ def _stop_on_signal() -> Iterator[threading.Event]:
 def verify(platform: Source = None, as_json: Json = False) -> None:
     """Compare the TradingAgents-CN database with Tiering's copy.
 
+    The output lists each collection, with how Tiering keeps it, whether you can query it, and whether it was compared.
+
     The command checks that the converted units of measurement, times and stock codes are plausible. The exit code is 3
     if rows are missing or different, if a check fails, or if a database that may belong to TradingAgents-CN is not
     being copied.
@@ -310,7 +318,7 @@ def limit_heaps() -> None:
 def _copy_or_verify(
     platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: bool = False, live: str = ""
 ) -> bool:
-    from tiering.tradingagents.adoption import CHOICE_HINT, api, check_adoption, report_databases
+    from tiering.tradingagents.adoption import CHOICE_HINT, api, check_adoption, report_coverage, report_databases
 
     limit_heaps()
     title = "copying" if is_copy else "comparing"
@@ -322,14 +330,16 @@ def _copy_or_verify(
             results, counts = api.verify(stores, source, advance)
         findings = [] if is_copy else check_adoption(stores, source, advance)
         databases = report_databases(source)
+        coverage = report_coverage(stores, source)
         past_retention = past_retention_after_copy(stores, results)
     rows = [(check.dataset, check.problem, check.count, "; ".join(check.examples)) for check in findings]
     check_tables = [output.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
     document = {"datasets": results, "collections": counts} | ({} if is_copy else {"findings": findings})
     output.emit(
-        document | {"past_retention": past_retention, "databases": databases},
+        document | {"past_retention": past_retention, "databases": databases, "coverage": coverage},
         as_json,
         _databases_table(databases),
+        _coverage_table(coverage),
         datasets_table(results),
         invalid_documents_table(counts),
         *check_tables,
@@ -353,6 +363,11 @@ def past_retention_after_copy(stores: Stores, results: list[ComparisonResult]) -
 def _databases_table(databases: list[DatabaseReport]) -> output.Table:
     rows = [(report.database, report.role, report.kept, ", ".join(report.leftovers)) for report in databases]
     return output.Table("databases", ["database", "role", "kept", "stale copies"], rows)
+
+
+def _coverage_table(coverage: list[CollectionCoverage]) -> output.Table:
+    rows = [(row.collection, row.kept, row.time, ", ".join(row.tables) or "no", row.is_compared) for row in coverage]
+    return output.Table("collections", ["collection", "kept as", "time field", "SQL table", "compared"], rows)
 
 
 def datasets_table(results: list[ComparisonResult]) -> output.Table:

@@ -1,5 +1,7 @@
 from . import api as api
 from .checks import check_adoption as check_adoption
+from .coverage import CollectionCoverage as CollectionCoverage
+from .coverage import report_coverage as report_coverage
 from .databases import DatabaseReport as DatabaseReport
 from .databases import report_databases as report_databases
 from .databases import undecided_databases as undecided_databases
