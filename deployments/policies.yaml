@@ -157,6 +157,8 @@ backup_strategy:
 hot_windows:
   tradingagents.stock_daily_quotes:
     {time: trade_date, window: 2y, series: [symbol, data_source, period], lookups: [code, market]}
+  tradingagents.etf_daily_quotes:
+    {time: trade_date, window: 2y, series: [symbol], lookups: [code, data_source]}
   tradingagents.stock_news:
     {time: publish_time, window: 6mo, series: [symbol], lookups: [symbols], keep: 50}  # a share's page
   tradingagents.social_media_messages:

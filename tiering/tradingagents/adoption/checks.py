@@ -18,11 +18,13 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import chain
 from typing import Any
 
 from tiering.query.api import query
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption.plan.databases import DatabaseRole
+from tiering.tradingagents.adoption.plan.routes import BARS, FUND_BARS
 from tiering.tradingagents.adoption.stores.mongo import DocumentSource, PlatformServer
 
 MEMORY = "256MB"
@@ -40,6 +42,7 @@ DOCUMENTS = (
     ("stock_news", "news", "publish_time"),
     ("social_media_messages", "social_posts", "publish_time"),
     ("analysis_tasks", "analysis_sessions", "created_at"),
+    ("unified_analysis_tasks", "analysis_sessions", "created_at"),
     ("analysis_reports", "research_reports", "created_at"),
 )
 
@@ -95,7 +98,7 @@ def check_adoption(stores: Stores, source: PlatformServer, progress: Callable[[i
 
 def _list_checks(stores: Stores, source: DocumentSource) -> Iterator[tuple[str, str, Iterator[str]]]:
     collections = {stats.name for stats in source.collections()}
-    if "stock_daily_quotes" in collections:
+    if not collections.isdisjoint((BARS, FUND_BARS)):
         yield "index_bars", "amount / (volume × close) of the newest bar is far from 1", _wrong_averages(stores, source)
         yield "index_bars", "two vendors disagree on the unit of volume", _vendor_disagreements(stores, source)
     if "stock_news" in collections:
@@ -104,10 +107,11 @@ def _list_checks(stores: Stores, source: DocumentSource) -> Iterator[tuple[str, 
             "stored twice, eight hours apart",
             (str(row["title"]) for row in _query_rows(stores, DOUBLED_ARTICLES)),
         )
-    for collection, dataset, time in DOCUMENTS:
-        if collection in collections:
-            yield dataset, "its time contradicts the time in its _id", _wrong_times(stores, dataset, time)
-            yield dataset, "a Hong Kong code was changed", _wrong_codes(stores, source, collection, dataset)
+    present = [entry for entry in DOCUMENTS if entry[0] in collections]
+    for dataset, time in dict.fromkeys(entry[1:] for entry in present):
+        yield dataset, "its time contradicts the time in its _id", _wrong_times(stores, dataset, time)
+    for collection, dataset, _ in present:
+        yield dataset, "a Hong Kong code was changed", _wrong_codes(stores, source, collection, dataset)
 
 
 def _wrong_averages(stores: Stores, source: DocumentSource) -> Iterator[str]:
@@ -133,7 +137,7 @@ def _with_write_times(
     write_times: dict[str, dict[str, datetime]] = {row["symbol"]: {} for row in rows}
     fields = dict.fromkeys(("symbol", "data_source", "updated_at"), 1)
     filters = {database: {"symbol": {"$in": list(write_times)}} for database in source.databases}
-    for bar in source.read("stock_daily_quotes", fields, filters) if rows else ():
+    for bar in chain(source.read(BARS, fields, filters), source.read(FUND_BARS, fields, filters)) if rows else ():
         symbol = str(bar.get("symbol"))
         vendor = str(bar.get("data_source"))
         at = bar.get("updated_at")

@@ -48,7 +48,7 @@ def discover_databases(
 def report_databases(platform: PlatformServer) -> list[DatabaseReport]:
     """Describe the databases that were last discovered."""
     roles = platform.roles
-    leftovers = [stats for stats in platform.collections() if roles.is_leftover(stats.database, stats.name)]
+    leftovers = [s for s in platform.collections() if roles.is_leftover(s.database, s.name, platform.is_behind_main)]
     reports = []
     for name, role in sorted(roles.roles.items()):
         collections = [stats.name for stats in leftovers if stats.database == name]

@@ -23,7 +23,7 @@ from tiering.tradingagents.adoption.layouts import decide_layouts
 from tiering.tradingagents.adoption.plan.bars import bars_in
 from tiering.tradingagents.adoption.plan.databases import MAIN_DATABASE, MARKET
 from tiering.tradingagents.adoption.plan.layouts import HISTORY, LayoutRecord, is_known, layout_of
-from tiering.tradingagents.adoption.plan.routes import BARS, DELETED_AT, STATEMENTS, is_volatile
+from tiering.tradingagents.adoption.plan.routes import BARS, DELETED_AT, FUND_BARS, STATEMENTS, is_volatile
 from tiering.tradingagents.adoption.reading import PlatformReader, Progress, open_reader
 from tiering.tradingagents.adoption.stores.ledger import put_layouts, read_layouts
 from tiering.tradingagents.adoption.stores.mongo import CollectionStats, Filters, PlatformServer, with_object_id
@@ -186,7 +186,7 @@ def _retain_unconverted(
         return request
     collection = split_namespace(namespace)[1]
     mirror.retain_saved(namespace, since)
-    if collection != BARS:  # their rows have no mark
+    if collection not in (BARS, FUND_BARS):  # their rows have no mark
         mirror.retain_deleted(namespace, since - 1)
     codes = set[str]()
     for document, deleted in mirror.index.documents(namespace):

@@ -29,7 +29,7 @@ from tiering.stores.postgres.copy_text import encode_rows
 from tiering.tradingagents.adoption.databases import discover_databases
 from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
 from tiering.tradingagents.adoption.plan import released
-from tiering.tradingagents.adoption.plan.routes import NEWS, ROUTES, STATE_ROUTES, CollectionRoute
+from tiering.tradingagents.adoption.plan.routes import FUND_BARS, NEWS, ROUTES, STATE_ROUTES, CollectionRoute
 from tiering.tradingagents.adoption.plan.users import KEYS, POSITIONS
 from tiering.tradingagents.adoption.plan.values import Document, Unusable
 from tiering.tradingagents.adoption.reading import ConversionCounts, PlatformReader, Progress, article_digest
@@ -75,9 +75,14 @@ def rederive_rows(
                     _delete_positions(stores, _find_suspect_rows(reader, route, KEYS[POSITIONS], progress), is_dry)
                 )
                 continue
+            # No earlier release has converted the bars of funds.
             if dataset.form is Form.DOCUMENTS and (ids := _excluded_ids(stores, dataset, reader, route, progress)):
                 find = partial(_find_documents, DocumentCondition(stores, dataset, "true", now), ids)
-            elif dataset.name in FORMER and (rows := _find_suspect_rows(reader, route, dataset.key, progress)):
+            elif (
+                dataset.name in FORMER
+                and route.collection != FUND_BARS
+                and (rows := _find_suspect_rows(reader, route, dataset.key, progress))
+            ):
                 find = partial(_find_rows, stores, dataset, rows)
             else:
                 continue

@@ -7,7 +7,8 @@ from tiering.tradingagents.gateway.stores.server import UpstreamServer
 from tiering.tradingagents.gateway.stores.state import GatewayState
 
 SHIPPED_WINDOWS = tuple(
-    f"tradingagents.{name}" for name in ("stock_daily_quotes", "stock_news", "social_media_messages")
+    f"tradingagents.{name}"
+    for name in ("stock_daily_quotes", "etf_daily_quotes", "stock_news", "social_media_messages")
 )
 
 

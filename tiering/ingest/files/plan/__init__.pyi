@@ -1,6 +1,7 @@
 from .bar_units import IN_DOUBT as IN_DOUBT
 from .bar_units import UNADJUSTED as UNADJUSTED
 from .bar_units import BarSample as BarSample
+from .bar_units import BarUnits as BarUnits
 from .bar_units import Batches as Batches
 from .bar_units import decide_batches as decide_batches
 from .bar_units import needs_batch as needs_batch

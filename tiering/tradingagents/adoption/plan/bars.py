@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from decimal import ROUND_HALF_UP, Decimal
 from math import isfinite
 from typing import Any
 
-from tiering.ingest.files.plan import IN_DOUBT, UNADJUSTED, BarSample, Batches, source_of, timeframe_of, units_of
+from tiering.ingest.files.plan import (
+    IN_DOUBT,
+    UNADJUSTED,
+    BarSample,
+    BarUnits,
+    Batches,
+    source_of,
+    timeframe_of,
+    units_of,
+)
 from tiering.tradingagents.adoption.plan.values import (
     CODES,
     ConvertedDocument,
@@ -41,6 +50,10 @@ FIELDS = frozenset(
 )
 """The fields that the conversion reads."""
 
+FUND_VENDORS = ("akshare", "tushare", "qmt")
+FUND_UNITS = (BarUnits(100, 1, is_adjusted=False), BarUnits(1, 1, is_adjusted=False))
+"""The platform stores an ETF's amount in yuan, and its volume as the vendor reports it, usually in lots of 100."""
+
 CENT = Decimal("0.01")
 PRICE = Decimal("0.00000001")
 
@@ -62,13 +75,29 @@ def convert_bar(document: Document, batches: Batches) -> ConvertedDocument:
         Unusable: it is sample data, lacks a date, symbol or close, has a price that is not positive, or its units are
             uncertain.
     """
+    return _convert(document, lambda sample: units_of(sample, batches))
+
+
+def convert_fund_bar(document: Document) -> ConvertedDocument:
+    """Convert a bar of an exchange-traded fund (ETF) to a row of `index_bars`. Raises like `convert_bar`."""
+    return _convert(document, _find_fund_units)
+
+
+def _find_fund_units(sample: BarSample) -> BarUnits | None:
+    """Return the units of an ETF's bar. The platform never adjusts these prices, so each bar shows its own units."""
+    if not sample.has_average:
+        return FUND_UNITS[0] if sample.vendor in FUND_VENDORS else None
+    return next(filter(sample.fits_units, FUND_UNITS), None)
+
+
+def _convert(document: Document, find_units: Callable[[BarSample], BarUnits | None]) -> ConvertedDocument:
     if document.get("data_source") == "example":
         raise Unusable("sample data from the platform's installer")
     sample = _parse_sample(document)
     prices = {name: _format_price(document, name) for name in PRICES}
     if prices["close"] is None:
         raise Unusable("bar without a close")
-    units = units_of(sample, batches)
+    units = find_units(sample)
     if units is None:
         raise Unusable(IN_DOUBT)
     row: dict[str, Any] = {

@@ -7,7 +7,7 @@ here. Its migration script copies documents with their `_id` to the new database
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import product
@@ -16,7 +16,7 @@ from tiering.errors import BadArgument
 from tiering.tradingagents.adoption.plan.routes import BARS, DATASET_OF, NEWS, STATE_ROUTES
 
 MAIN_DATABASE = "tradingagents"
-"""The database that holds bars, posts and most news, regardless of MONGODB_DATABASE."""
+"""The default database. In versions 1.x it holds bars, posts and most news, regardless of MONGODB_DATABASE."""
 
 UNLISTED = "*"
 """Stands for the databases that the login may not list."""
@@ -142,11 +142,15 @@ class DatabaseRoles:
         pairs = product(previous.kept, DATASET_OF.keys() - STATE)
         return any(self.is_promoted(database, collection, previous) for database, collection in pairs)
 
-    def is_leftover(self, database: str, collection: str) -> bool:
-        """Return whether a collection is a copy from the migration, which the platform does not update."""
+    def is_leftover(self, database: str, collection: str, is_behind_main: Callable[[str, str], bool]) -> bool:
+        """Return whether a collection is a copy from the migration, which the platform does not update.
+
+        Version 3.0 writes everything to one database of any name. So market data is a leftover only if
+        `is_behind_main` says that the main database has this collection too, with documents that are at least as new.
+        """
         if collection in STATE:
             return self.roles[database] is DatabaseRole.FORMER
-        return collection in MARKET - {NEWS} and database != MAIN_DATABASE
+        return collection in MARKET - {NEWS} and database != MAIN_DATABASE and is_behind_main(database, collection)
 
     def question(self) -> str:
         """Return a message about the databases whose role the operator must decide, or "" if there are none."""

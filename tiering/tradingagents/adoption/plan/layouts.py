@@ -19,11 +19,12 @@ from tiering.tradingagents.originals.plan import CollectionLayout
 SUBJECTS = ("user_id", "author.user_id")
 
 HISTORY = {
-    "stock_daily_quotes": CollectionLayout(("symbol", "code"), "trade_date"),
+    **dict.fromkeys(("stock_daily_quotes", "etf_daily_quotes"), CollectionLayout(("symbol", "code"), "trade_date")),
     "stock_financial_data": CollectionLayout(("symbol", "code"), "report_period"),
     "stock_news": CollectionLayout(("symbol",), "publish_time"),
     "social_media_messages": CollectionLayout(("symbol",), "publish_time", SUBJECTS),
     "analysis_reports": CollectionLayout(("stock_symbol",), "created_at", SUBJECTS),
+    "unified_analysis_tasks": CollectionLayout((), "created_at", SUBJECTS),
     **dict.fromkeys(("analysis_tasks", "paper_orders"), CollectionLayout((), "created_at", SUBJECTS)),
     **dict.fromkeys(("operation_logs", "token_usage"), CollectionLayout((), "timestamp", SUBJECTS)),
     **dict.fromkeys(("scheduler_executions", "paper_trades"), CollectionLayout((), "timestamp", SUBJECTS)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import Any
 
@@ -48,7 +49,10 @@ def convert_post(document: Document) -> ConvertedDocument:
 def convert_task(document: Document) -> ConvertedDocument:
     """Convert a task for `analysis_sessions`. Its `result` has details that the report lacks."""
     values: dict[str, Any] = without_secrets(fields_except(document))
-    values |= {"session_id": str(document.get("task_id") or document["_id"]), "symbol": _symbol_or_none(document)}
+    symbol = _symbol_or_none(document)
+    if symbol is None and isinstance(parameters := document.get("task_params"), Mapping):  # since version 2.0
+        symbol = _symbol_or_none({**parameters, "market_type": str(parameters.get("market_type")).upper()})
+    values |= {"session_id": str(document.get("task_id") or document["_id"]), "symbol": symbol}
     values |= {
         "user_id": _text_or_none(document.get("user_id")),
         "status": _text_or_none(document.get("status")) or "unknown",

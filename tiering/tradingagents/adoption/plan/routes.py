@@ -6,10 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 
-from tiering.tradingagents.adoption.plan import records, users
+from tiering.tradingagents.adoption.plan import bars, records, users
 from tiering.tradingagents.adoption.plan.values import ConvertedDocument, Document
 
 BARS = "stock_daily_quotes"
+FUND_BARS = "etf_daily_quotes"
 NEWS = "stock_news"
 STATEMENTS = "stock_financial_data"
 
@@ -40,10 +41,12 @@ class CollectionRoute:
 
 ROUTES = (
     CollectionRoute(BARS, "index_bars"),
+    CollectionRoute(FUND_BARS, "index_bars", bars.convert_fund_bar),
     CollectionRoute(STATEMENTS, "financial_statements", records.convert_statement),
     CollectionRoute(NEWS, "news", records.convert_article),
     CollectionRoute("social_media_messages", "social_posts", records.convert_post),
     CollectionRoute("analysis_tasks", "analysis_sessions", records.convert_task),
+    CollectionRoute("unified_analysis_tasks", "analysis_sessions", records.convert_task, None),
     CollectionRoute(
         "analysis_reports", "research_reports", records.convert_report, ("updated_at", "saved_at"), MIXED_ZONES
     ),

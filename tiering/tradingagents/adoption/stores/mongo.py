@@ -256,6 +256,15 @@ class PlatformServer:
         database, name = split_namespace(namespace)
         return onboarding.infer_time_field(self._by_database(name)[database], stated_name)
 
+    def is_behind_main(self, database: str, collection: str) -> bool:
+        """Return whether the main database's collection of this name was inserted into no earlier than this one."""
+        newest_ids = []
+        with map_errors("inspect", collection):
+            for name in (database, MAIN_DATABASE):
+                newest = self._by_database(collection)[name].find_one({}, ["_id"], sort=[("_id", DESCENDING)])
+                newest_ids.append(str(newest["_id"]) if newest else "")
+        return newest_ids[0] <= newest_ids[1]
+
     def list_time_series(self) -> list[str]:
         """List the time series collections, which Tiering does not copy."""
         names = []
