@@ -38,8 +38,8 @@ KUBERNETES = {
 IMAGES = {"POSTGRES_IMAGE": "postgres:18-trixie", "MONGO_VERSION": "8.0"}
 """For Compose: the major versions that our image has for test restores. `compose pull` gets their newest patches."""
 
-MONGO_PORT_BESIDE_PLATFORM = "27019"
-"""TradingAgents-CN publishes 27017, and 27018 is the default of `tiering gateway`."""
+MONGO_PORTS_BESIDE_PLATFORM = ("27019", "27020")
+"""The first that TradingAgents-CN does not use. It usually has 27017, and 27018 is the default of `tiering gateway`."""
 
 CHECKOUT = Path(__file__).absolute().parents[1]
 POLICY = "deployments/policies.yaml"
@@ -81,23 +81,33 @@ def make_lines(places: dict[str, str]) -> dict[str, str]:
 
 
 def platform_lines(file: str) -> dict[str, str]:
-    """Return the variables for infra/compose.platform.yaml, with the MongoDB login in the platform's `.env`."""
+    """Return the variables for infra/compose.platform.yaml, with MongoDB's address and login from the platform."""
     try:
         text = Path(file).read_text(encoding="utf-8-sig", errors="replace")
     except OSError as exc:
         raise argparse.ArgumentTypeError(f"cannot read {file}: {exc.strerror}") from exc
     line = r"""^(?:export )?MONGODB_(\w+) *= *(?:(["'])(.*?)\2|(.*?))(?: +#.*)? *$"""
-    given = {name: quote(quoted or bare, safe="") for name, _, quoted, bare in re.findall(line, text, re.MULTILINE)}
-    if not (given.get("USERNAME") and given.get("PASSWORD")):
-        raise argparse.ArgumentTypeError(f"{file} must set MONGODB_USERNAME and MONGODB_PASSWORD")
-    login = f"mongodb://{given['USERNAME']}:{given['PASSWORD']}"
-    path = f"{given.get('DATABASE') or 'tradingagents'}?authSource={given.get('AUTH_SOURCE') or 'admin'}"
-    return make_lines(COMPOSE | {"mongo": f"127.0.0.1:{MONGO_PORT_BESIDE_PLATFORM}"}) | {
-        "MONGO_PORT": MONGO_PORT_BESIDE_PLATFORM,
+    values = {name: quoted or bare for name, _, quoted, bare in re.findall(line, text, re.MULTILINE)}
+    given = {name: quote(value, safe="") for name, value in values.items() if value}
+    if "HOST" not in given and "USERNAME" not in given:
+        raise argparse.ArgumentTypeError(f"{file} must set MONGODB_HOST; is it the .env of TradingAgents-CN?")
+    if ("USERNAME" in given) != ("PASSWORD" in given):
+        raise argparse.ArgumentTypeError(f"{file} must set MONGODB_USERNAME and MONGODB_PASSWORD, or neither")
+    port = given.get("PORT", "27017")
+    if not re.fullmatch(r"[1-9]\d{0,4}", port) or int(port) > 65535:
+        raise argparse.ArgumentTypeError(f"MONGODB_PORT in {file} is not a port number")
+    login = f"{given['USERNAME']}:{given['PASSWORD']}@" if "USERNAME" in given else ""
+    path = f"{given.get('DATABASE', 'tradingagents')}?authSource={given.get('AUTH_SOURCE', 'admin')}"
+    # A name without a dot is `localhost` or a container, whose port is published on this host.
+    host = given.get("HOST", "")
+    host = host if "." in host and not host.endswith(".docker.internal") else "127.0.0.1"
+    own_port = next(candidate for candidate in MONGO_PORTS_BESIDE_PLATFORM if candidate != port)
+    return make_lines(COMPOSE | {"mongo": f"127.0.0.1:{own_port}"}) | {
+        "MONGO_PORT": own_port,
         # As a replica set, the server announces a name that only the platform's containers know.
-        "TIERING_PLATFORM_URL": f"{login}@127.0.0.1:27017/{path}&directConnection=true",
+        "TIERING_PLATFORM_URL": f"mongodb://{login}{host}:{port}/{path}&directConnection=true",
         "TIERING_APP_DATA_DIR": str(Path(file).absolute().parent.resolve() / "data"),
-        "GATEWAY_PLATFORM_URL": f"{login}@mongodb:27017/{path}",
+        "GATEWAY_PLATFORM_URL": f"mongodb://{login}mongodb:{port}/{path}",
     }
 
 

@@ -96,6 +96,22 @@ def test_tree_is_restored_unchanged_and_proven(catalogue: Catalogue, tree: Path,
         restore_files.restore_snapshot(catalogue.vault, backup, tmp_path / "there")
 
 
+@pytest.mark.parametrize(("marker", "lock"), [("WiredTiger", "mongod.lock"), ("PG_VERSION", "postmaster.pid")])
+def test_the_directory_of_a_running_database_is_left_out_and_named(catalogue, tmp_path, marker, lock) -> None:
+    root = tmp_path / "data"
+    for directory, process_id in (("server", "4711\n"), ("copy of a stopped server", "")):
+        (root / directory / "journal").mkdir(parents=True)
+        for name, text in {marker: "1", lock: process_id, "journal/1": "changes"}.items():
+            (root / directory / name).write_text(text)
+    backup = take(catalogue, root)
+    assert backup.facts.get("left_out") == [
+        "the directories of running databases, which need their own backup (server)"
+    ]
+    assert ApplicationDataBackups(catalogue).prove(backup, NOW)["files"] == 3
+    restore_files.restore_snapshot(catalogue.vault, backup, tmp_path / "there")
+    assert os.listdir(tmp_path / "there") == ["copy of a stopped server"]
+
+
 @pytest.mark.slow
 def test_chunks_are_deduplicated_and_their_names_reveal_nothing(
     catalogue: Catalogue, tree: Path, tmp_path: Path

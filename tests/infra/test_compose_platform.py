@@ -38,12 +38,23 @@ def make_env(directory, platform_env=PLATFORM_ENV):
 
 
 def test_env_takes_the_platforms_login(tmp_path):
-    assert "must set MONGODB_USERNAME" in make_env(tmp_path, "MONGODB_HOST=mongodb").stderr
+    assert "must set MONGODB_USERNAME" in make_env(tmp_path, "MONGODB_HOST=mongodb\nMONGODB_USERNAME=admin").stderr
+    assert "must set MONGODB_HOST" in make_env(tmp_path, "OTHER=1").stderr
+    assert "not a port" in make_env(tmp_path, "MONGODB_HOST=mongodb\nMONGODB_PORT=70000").stderr
     assert make_env(tmp_path).returncode == 0
     url = dotenv_values(tmp_path / "compose.env")["TIERING_PLATFORM_URL"]
     assert (
         url == "mongodb://admin:p%40ss%20%231%2F@127.0.0.1:27017/tradingagents?authSource=admin&directConnection=true"
     )
+
+
+def test_env_takes_the_installers_port_and_needs_no_login(tmp_path):
+    installers = "MONGODB_HOST=127.0.0.1\nMONGODB_PORT=27019\nMONGODB_USERNAME=\nMONGODB_PASSWORD=\n"
+    assert make_env(tmp_path, installers).returncode == 0
+    values = dotenv_values(tmp_path / "compose.env")
+    assert values["TIERING_PLATFORM_URL"].startswith("mongodb://127.0.0.1:27019/tradingagents?")
+    assert values["MONGO_PORT"] == "27020"
+    assert "@127.0.0.1:27020/" in values["TIERING_HOT_MONGO_URL"]
 
 
 @pytest.mark.slow

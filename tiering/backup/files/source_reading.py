@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from tiering.backup.plan.source_inventory import SourceItem, SourceReading
@@ -24,6 +25,13 @@ def read_trees(trees: Mapping[str, Path]) -> SourceReading:
                 reading.items[name] = SourceItem(info.st_size, f"{info.st_ino} {info.st_ctime_ns}")
     reading.content["files"] = (len(reading.items), len(reading.items))
     return reading
+
+
+def without_directories(reading: SourceReading, directories: Iterable[str]) -> SourceReading:
+    """Return a result of `read_trees` without the files in directories that the snapshot says it has left out."""
+    prefixes = tuple(f"{directory}/" for directory in directories)
+    items = {name: item for name, item in reading.items.items() if not name.startswith(prefixes)}
+    return replace(reading, items=items, content={"files": (len(items), len(items))})
 
 
 def measure_files(directory: Path) -> dict[str, int]:

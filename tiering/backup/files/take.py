@@ -19,16 +19,25 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
 from datetime import UTC, datetime
-from pathlib import Path
+from functools import partial
+from pathlib import Path, PurePosixPath
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.chunks import ChunkRange, ChunkWriter, chunk_prefix, corrupt_chunks
-from tiering.backup.files.source_reading import read_trees
+from tiering.backup.files.source_reading import read_trees, without_directories
 from tiering.backup.hints import DAMAGED_BACKUP_HINT
 from tiering.backup.listing import LIST, put_listing, read_listing
 from tiering.backup.plan.source_inventory import describe_names, lacks_any
 from tiering.backup.source_inventory import save_source_inventory
-from tiering.backup.stores.file_tree import DIRECTORY, FILE, LINK, RetryingReader, TreeNode, walk_tree
+from tiering.backup.stores.file_tree import (
+    DIRECTORY,
+    FILE,
+    LINK,
+    RetryingReader,
+    TreeNode,
+    has_running_database,
+    walk_tree,
+)
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CommitConflict, CorruptCopy
 from tiering.model.backup import Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
@@ -79,7 +88,8 @@ def take_snapshot(
         stream = SourceStream(sources, progress)
         writer.put(stream.blocks())
         sizes = {node.path: node.size for _, node in stream.nodes if node.kind == FILE}
-        after = read_trees(sources.trees) if lacks_any(before, sizes) else before
+        before = without_directories(before, stream.databases)
+        after = without_directories(read_trees(sources.trees), stream.databases) if lacks_any(before, sizes) else before
         after.unread += describe_names("files that kept changing, and may be inconsistent", stream.torn)
         node_pieces = writer.locate([(begin, node.size) for begin, node in stream.nodes])
         lines = (
@@ -147,6 +157,7 @@ class SourceStream:
         nodes: Each file, directory or link that was read, with its offset in the stream.
         torn: The paths of the files that kept changing while they were read.
         skipped: The number of devices, sockets and pipes, which are not backed up.
+        databases: The directories that were left out because a database server is using them.
     """
 
     def __init__(self, sources: SnapshotSources, progress: Progress = no_progress) -> None:
@@ -155,6 +166,7 @@ class SourceStream:
         self.nodes: list[tuple[int, TreeNode]] = []
         self.torn: list[str] = []
         self.skipped = 0
+        self.databases: list[str] = []
         self._outside_links: list[str] = []
         self._done = 0
         self._made: set[str] = set()
@@ -171,7 +183,7 @@ class SourceStream:
             if root.is_file():
                 yield from self._read_named_file(root, path)
                 continue
-            for entry in walk_tree(root):
+            for entry in walk_tree(root, partial(self._leaves_out, root, path)):
                 if entry is None:
                     self.skipped += 1
                     continue
@@ -195,9 +207,17 @@ class SourceStream:
     def list_left_out(self) -> list[str]:
         """Describe what the snapshot omits, such as sockets. Call this after `blocks` is exhausted."""
         left_out = [*self._sources.left_out, *describe_names("the targets of symbolic links", self._outside_links)]
+        left_out += describe_names("the directories of running databases, which need their own backup", self.databases)
         if self.skipped:
             left_out.append(plural(self.skipped, "device, socket or pipe", "devices, sockets or pipes"))
         return left_out
+
+    def _leaves_out(self, root: Path, path: str, directory: Path) -> bool:
+        """Return whether to skip a directory of the tree `root`, and note it if so."""
+        if not has_running_database(directory):
+            return False
+        self.databases.append(str(PurePosixPath(path, directory.relative_to(root))))
+        return True
 
     def _read_named_file(self, file_path: Path, path: str) -> Iterator[bytes]:
         """Yield the bytes of an individually listed file; raise CommitConflict if it has disappeared.

@@ -11,7 +11,7 @@ import hashlib
 import os
 import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from errno import EDQUOT, ELOOP, ENOENT, ENOSPC
@@ -28,6 +28,8 @@ BLOCK = 1 << 20
 ATTEMPTS = 3
 # File timestamps advance in kernel ticks, so two changes within one tick have the same timestamp.
 _TICK_NS = 20_000_000
+_DATABASE_FILES = (("WiredTiger", "mongod.lock"), ("PG_VERSION", "postmaster.pid"))
+"""For each server, a file that marks its directory, and one that it empties or removes when it shuts down."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,10 +54,12 @@ class TreeNode:
     is_torn: bool = False
 
 
-def walk_tree(root: Path) -> Iterator[tuple[Path, TreeNode] | None]:
+def walk_tree(
+    root: Path, is_left_out: Callable[[Path], bool] = lambda _: False
+) -> Iterator[tuple[Path, TreeNode] | None]:
     """Yield a directory's entries recursively, parents first and sorted by name, and None for each special file.
 
-    Entries that are deleted during the walk are skipped.
+    Entries that are deleted during the walk are skipped, and so is each directory below the root that `is_left_out`.
 
     Raises:
         NotFound: the directory does not exist.
@@ -68,10 +72,24 @@ def walk_tree(root: Path) -> Iterator[tuple[Path, TreeNode] | None]:
     except (FileNotFoundError, NotADirectoryError) as exc:
         raise errors.NotFound("read", str(root), "there is no such directory", "Check the path.") from exc
     yield root, _node_from_stat("", DIRECTORY, info)
-    yield from _walk_children(root, "")
+    yield from _walk_children(root, "", is_left_out)
 
 
-def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, TreeNode] | None]:
+def has_running_database(directory: Path) -> bool:
+    """Return whether a MongoDB or PostgreSQL server is using a directory for its data, or has crashed in it.
+
+    Files that are copied from there one by one do not form a database, and restoring them would destroy the server's.
+    """
+    for marker, lock in _DATABASE_FILES:
+        with suppress(OSError):
+            if (directory / marker).is_file() and (directory / lock).stat().st_size:
+                return True
+    return False
+
+
+def _walk_children(
+    directory: Path, path: str, is_left_out: Callable[[Path], bool]
+) -> Iterator[tuple[Path, TreeNode] | None]:
     try:
         with os.scandir(directory) as listing:
             entries = sorted(listing, key=lambda entry: entry.name)
@@ -87,8 +105,9 @@ def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, TreeNode]
             if stat.S_ISLNK(info.st_mode):
                 yield entry_path, _node_from_stat(name, LINK, info, target=os.readlink(entry_path))
             elif stat.S_ISDIR(info.st_mode):
-                yield entry_path, _node_from_stat(name, DIRECTORY, info)
-                yield from _walk_children(entry_path, f"{name}/")
+                if not is_left_out(entry_path):
+                    yield entry_path, _node_from_stat(name, DIRECTORY, info)
+                    yield from _walk_children(entry_path, f"{name}/", is_left_out)
             else:
                 yield (entry_path, _node_from_stat(name, FILE, info)) if stat.S_ISREG(info.st_mode) else None
 
