@@ -63,10 +63,7 @@ class Platform(Protocol):
     ) -> None:
         """After an erasure: stop using the encrypted objects that contain a document which it has deleted.
 
-        `find` returns those of the IDs that occur in some bytes.
-
-        Raises:
-            LeaseHeld: a round of `tiering adopt` did not end in time.
+        `find` returns those of the IDs that occur in some bytes. A failure is left for `search_documents` to report.
         """
 
     @abstractmethod

@@ -122,7 +122,9 @@ def test_tasks_funds_and_trades_can_be_queried_and_verify_lists_them(platform, s
 
     platform.live.create_collection("ticks", timeseries={"timeField": "at"})
     platform.live.market_quotes.insert_one({"code": "600519"})
+    platform.live.create_collection("real_accounts")
     text = platform.site.ok("adopt", "follow", "--once").out
+    assert platform.query("FROM real_accounts") == []
     assert "behind" not in text
     assert "tradingagents.ticks" in text
     listed = {name: tuple(row.values()) for name, row in coverage(platform).items()}

@@ -161,19 +161,20 @@ def search_documents(stores: Stores, names: Collection[str], find: FindNames) ->
 def rewrite_encrypted(stores: Stores, names: Collection[str], find: FindNames, wait_seconds: float) -> None:
     """Move other documents out of each encrypted object that contains an erased one, so that the object can expire.
 
-    Raises:
-        LeaseHeld: a round of `tiering adopt` did not end in time.
+    A failure is only logged, because `search_documents` reports what remains.
     """
     if not (stored := _open_documents(stores)):
         return
-    # A round could overwrite one of the rows between reading and writing it.
-    with stores.warm.hold_session_lock(Lock.ADOPT, "wait for", "`tiering adopt`", wait_seconds):
-        try:
+    try:
+        if next(_find_leftovers(stored, names, find), None) is None:
+            return
+        # A round could overwrite one of the rows between reading and writing it.
+        with stores.warm.hold_session_lock(Lock.ADOPT, "wait for", "`tiering adopt`", wait_seconds):
             for old_name, _, kept_documents, _ in _find_leftovers(stored, names, find):
                 new_name = stored.store.confidential.put_object(kept_documents)
                 table.replace_vault(stores, stored.store.dataset, old_name, new_name, stored.now)
-        except errors.TieringError as exc:  # the search for traces reports what remains
-            log.warning("Encrypted documents could not be separated from the erased ones: %s", exc.cause)
+    except errors.TieringError as exc:
+        log.warning("Encrypted documents could not be separated from the erased ones: %s", exc.cause)
 
 
 def list_erased_names(stores: Stores, is_erased: Callable[[str, datetime], bool]) -> tuple[set[str], str]:

@@ -43,6 +43,8 @@ def name_collections(stores: Stores) -> dict[str, str]:
 
 def find_query_obstacle(record: LayoutRecord) -> str:
     """Return why a collection cannot be queried under its own name, or "" if it can."""
+    if record.origin != "built in" and not record.sampled_count:
+        return ""  # it has never had a document, so its table is empty
     if record.layout.is_confidential:
         return "it is encrypted"
     return "" if record.layout.time else "it is kept as current state"
@@ -74,7 +76,8 @@ def read_collection(
         load_index(store, index, [namespace], now)
         versions = (version for version in index.last_versions(namespace) if is_wanted(version[0].at))
         for part in batch_by_size(versions, lambda version: version[0].size if has_documents else 0):
-            readable_refs = [ref for ref, _ in part if not ref.vault and ref.version != WITHHELD]
+            # Without its subject, a document is also read if a legal hold has kept it from being erased.
+            readable_refs = [ref._replace(subject=None) for ref, _ in part if not ref.vault and ref.version != WITHHELD]
             documents = {}
             if has_documents:
                 encrypted_count += len(part) - len(readable_refs)
