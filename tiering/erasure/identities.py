@@ -80,8 +80,8 @@ def resolve_people(
     for column in survey.subjects.values():
         if column.dataset.parent and column.unknown_until:
             people = _add_parent_keys(stores, column, RowLocator(people, survey, scan_rate), skipped_keys)
-    if column := survey.subjects.get(ORIGINALS):
-        people = _add_document_ids(stores, survey, column, people)
+    if ORIGINALS in survey.subjects:
+        people = _add_document_ids(stores, survey, survey.subjects[ORIGINALS], people)
     return RowLocator(people, survey, scan_rate)
 
 

@@ -18,11 +18,11 @@ class CollectionRule:
     """The owner's choices for some collections of TradingAgents-CN. Whatever is left empty is inferred.
 
     Attributes:
-        pattern: a collection's name, in which `*` stands for any text.
-        time: the field that dates a document, or `NO_TIME` to keep only each document's last version.
-        time_zone: the zone of times that are text without an offset.
-        subject: the fields that hold the ID of a document's owner.
-        encrypt: whether all documents are encrypted, and not only those with a field such as a password.
+        pattern: A collection's name, in which `*` stands for any text.
+        time: The field that dates a document, or `NO_TIME` to keep only each document's last version.
+        time_zone: The zone of times that are text without an offset.
+        subject: The fields that hold the ID of a document's owner.
+        encrypt: Whether all documents are encrypted, and not only those with a field such as a password.
     """
 
     pattern: str = "*"

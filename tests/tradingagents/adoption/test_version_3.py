@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import subprocess
 import sys
 from contextlib import closing
@@ -32,7 +33,7 @@ from tests.support.setups.platform_3 import (
     task,
     version_3_samples,
 )
-from tests.upgrade.releases import check_out
+from tests.upgrade.releases import PROJECT, check_out
 from tiering.tradingagents.originals.store import Originals
 
 pytestmark = pytest.mark.slow
@@ -110,6 +111,10 @@ def test_tasks_funds_and_trades_can_be_queried_and_verify_lists_them(platform, s
     platform.cool()
     shares = "sum((document ->> 'quantity_change')::INT)::INT AS shares"
     assert platform.query(f"SELECT {shares} FROM {TRADES} WHERE ts >= '2025-04-01'") == [{"shares": 422}]
+    manual = (PROJECT / "docs/tradingagents/adopting.md").read_text()
+    tasks, trades = map(platform.query, re.findall(r'tiering query "(SELECT [^"]*document ->>[^"]*)"', manual))
+    assert [(row["symbol"], row["status"]) for row in tasks] == [("600519", "completed")] * 8
+    assert {row["user_id"]: int(row["shares"]) for row in trades} == {str(ALICE): 412, str(BOB): 416}
     joined = f"""SELECT count(*) AS n FROM tradingagents.{TASKS} t JOIN analysis_sessions s USING (_id)
                  JOIN agent_execution_traces ON (agent_execution_traces.document ->> 'task_id') = s.session_id"""
     assert platform.query(joined) == [{"n": 8}]

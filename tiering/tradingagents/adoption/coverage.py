@@ -22,9 +22,9 @@ class CollectionCoverage:
     Attributes:
         collection: `database.collection`.
         kept: "history" or "current state", perhaps encrypted, or why there is no copy.
-        time: the field that dates its documents, with its format, and whether that was inferred.
-        tables: the names under which `tiering query` reads it; empty if it cannot be queried.
-        is_compared: whether `tiering adopt verify` compares its documents with Tiering's copy.
+        time: The field that dates its documents, with its format, and whether that was inferred.
+        tables: The names under which `tiering query` reads it; empty if it cannot be queried.
+        is_compared: Whether `tiering adopt verify` compares its documents with Tiering's copy.
     """
 
     collection: str

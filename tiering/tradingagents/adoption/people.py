@@ -14,10 +14,10 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from tiering import errors
+from tiering.lifecycle import Operation, begin_operation
 from tiering.model.text import plural
 from tiering.policy.spans import EPOCH
 from tiering.query import BoundFilter
-from tiering.stores.advisory_locks import Lock
 from tiering.stores.mongo.server.connection import split_namespace
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption.layouts import read_layout_lookup
@@ -49,7 +49,7 @@ class _StoredDocuments:
     """Reads the copied documents that can be about a person. Market data is left to the erasure's search of raw bytes.
 
     Attributes:
-        problem: what could not be read; empty if everything was.
+        problem: What could not be read; empty if everything was.
     """
 
     def __init__(self, stores: Stores) -> None:
@@ -169,9 +169,9 @@ def rewrite_encrypted(stores: Stores, names: Collection[str], find: FindNames, w
         if next(_find_leftovers(stored, names, find), None) is None:
             return
         # A round could overwrite one of the rows between reading and writing it.
-        with stores.warm.hold_session_lock(Lock.ADOPT, "wait for", "`tiering adopt`", wait_seconds):
+        with begin_operation(stores, Operation.ADOPT, wait_seconds=wait_seconds):
             for old_name, _, kept_documents, _ in _find_leftovers(stored, names, find):
-                new_name = stored.store.confidential.put_object(kept_documents)
+                new_name = stored.store.confidential.put_documents(kept_documents)
                 table.replace_vault(stores, stored.store.dataset, old_name, new_name, stored.now)
     except errors.TieringError as exc:
         log.warning("Encrypted documents could not be separated from the erased ones: %s", exc.cause)

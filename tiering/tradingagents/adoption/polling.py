@@ -22,12 +22,12 @@ class PlatformChanges:
     """The result of polling the platform's collections.
 
     Attributes:
-        marks, insertions: where the next round continues; see `FollowProgress`.
-        changes: collection → its documents that may have changed.
-        followed: the collections that an earlier round has read, so that reading their `changes` is enough.
-        due: those of `followed` that must be compared in full as well.
-        large: those of `due` that are better compared in slices.
-        growth: collection → how many old documents it has gained; negative if it has lost any.
+        marks, insertions: Where the next round continues; see `FollowProgress`.
+        changes: Collection → its documents that may have changed.
+        followed: The collections that an earlier round has read, so that reading their `changes` is enough.
+        due: Those of `followed` that must be compared in full as well.
+        large: Those of `due` that are better compared in slices.
+        growth: Collection → how many old documents it has gained; negative if it has lost any.
     """
 
     marks: dict[str, dict[str, Watermark]] = field(default_factory=dict)

@@ -56,10 +56,10 @@ class ConfidentialObjects:
         for original in part:
             by_subject[original.ref.subject].append(original)
         for originals in by_subject.values():
-            name = self.put_object(original.document for original in originals) if self.vault else None
+            name = self.put_documents(original.document for original in originals) if self.vault else None
             yield from (Original(original.ref._replace(vault=name), b"") for original in originals)
 
-    def put_object(self, documents: Iterable[bytes]) -> str:
+    def put_documents(self, documents: Iterable[bytes]) -> str:
         """Store documents as one new object, and return its name."""
         name = PREFIX + secrets.token_hex(16)
         self.require_vault().put(name, b"".join(documents))

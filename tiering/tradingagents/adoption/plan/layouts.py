@@ -51,8 +51,8 @@ class LayoutRecord:
 
     Attributes:
         origin: "built in", "inferred" or "policy".
-        stated_time: the policy's `time` when the documents were sampled.
-        sampled_count: how many documents the collection had then.
+        stated_time: The policy's `time` when the documents were sampled.
+        sampled_count: How many documents the collection had then.
     """
 
     layout: CollectionLayout

@@ -38,9 +38,9 @@ class InsertionMark:
     """What a round saw of one collection.
 
     Attributes:
-        first, last: the positions of the oldest and the newest recent document.
-        digests: short hashes of the recent documents.
-        older_count, older_bytes: the totals of all other documents.
+        first, last: The positions of the oldest and the newest recent document.
+        digests: Short hashes of the recent documents.
+        older_count, older_bytes: The totals of all other documents.
     """
 
     first: int
@@ -60,9 +60,9 @@ class RecentChanges:
     """The changes since a mark.
 
     Attributes:
-        ids: the `_id`s of the recent documents that are new or have changed.
-        is_complete: nothing suggests that any other document has changed.
-        size_bytes: the size of the whole collection.
+        ids: The `_id`s of the recent documents that are new or have changed.
+        is_complete: Nothing suggests that any other document has changed.
+        size_bytes: The size of the whole collection.
     """
 
     mark: InsertionMark
