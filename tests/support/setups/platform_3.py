@@ -215,4 +215,5 @@ class FollowedPlatform:
             {name.partition(".")[2]: value for name, value in contents(self.spare, database).items()}
             for database in (DATABASE, TWIN)
         )
-        assert restored == twin
+        differing = sorted(name for name in {*restored, *twin} if restored.get(name) != twin.get(name))
+        assert not differing, f"the restore differs from the twin in {differing}"

@@ -280,6 +280,7 @@ def test_a_second_installation_fails_every_verdict_until_one_is_chosen(site, ser
 @pytest.mark.slow
 def test_an_erasure_names_the_reports_and_a_login_name_as_not_covered(site, server, platform, capsys):
     user = server.add_trader(MAIN, "li-ming")
+    server.add(MAIN, "analysis_reports", task_id="t1", stock_symbol="600519", created_at="2025-03-20T02:00:00Z")
     api.follow_once(site.stores, platform, quiet)
     select = "SELECT user_id FROM user_configurations WHERE (settings ->> 'username') = 'li-ming'"
     assert query(site.stores, select, is_ad_hoc=True).to_pylist() == [{"user_id": user}]

@@ -78,6 +78,20 @@ def test_the_round_that_keeps_one_new_task_costs_the_same_at_ten_times_the_size(
     assert all(large[key] <= 1.05 * small[key] for key in large), costs
 
 
+def test_a_round_reports_a_deletion_in_a_large_collection_and_names_a_cache_that_it_skips(platform, url):
+    limits = replace(LIMITS, small_bytes=100)
+    platform.live.events.insert_many({"_id": f"e{n}", "created_at": BEGIN} for n in range(2 * RECENT_DOCUMENTS))
+    platform.live.cache.insert_one({"text": "x" * 200})
+    with platform.stores() as stores, closing(platform_at(url)) as source:
+        api.install_targets(stores)
+        assert "0 documents behind" in str(api.follow_once(stores, source, quiet, limits))
+        platform.live.events.delete_one({"_id": "e0"})
+        assert str(api.follow_once(stores, source, quiet, limits)) == (
+            "round 2: nothing new; not fully examined: tradingagents.cache; "
+            "deleted in the source but kept here: events 1"
+        )
+
+
 def test_no_change_is_missed_unless_an_older_document_keeps_its_size(platform):
     dice = random.Random(choose_seed())
     collection = platform.live.events
