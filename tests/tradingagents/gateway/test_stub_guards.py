@@ -126,7 +126,7 @@ def test_a_restored_collection_with_a_foreign_document_fails(empty, store, sourc
     empty.direct[BARS].insert_one({"_id": 1})
     result = RestoredCollection(NAME, "collection")
     with scratch_database(store.stores.scratch_dir) as scratch, pytest.raises(errors.VerificationError):
-        _load_collection(store, source, VersionIndex(scratch), result, NOW, quiet)
+        _load_collection(store, source, VersionIndex(scratch), result, CollectionLayout(), NOW, quiet)
 
 
 def test_an_expiry_of_nothing_leaves_earlier_times_restorable(store, source):

@@ -107,11 +107,13 @@ def _list_checks(stores: Stores, source: DocumentSource) -> Iterator[tuple[str, 
             "stored twice, eight hours apart",
             (str(row["title"]) for row in _query_rows(stores, DOUBLED_ARTICLES)),
         )
-    present = [entry for entry in DOCUMENTS if entry[0] in collections]
-    for dataset, time in dict.fromkeys(entry[1:] for entry in present):
-        yield dataset, "its time contradicts the time in its _id", _wrong_times(stores, dataset, time)
-    for collection, dataset, _ in present:
-        yield dataset, "a Hong Kong code was changed", _wrong_codes(stores, source, collection, dataset)
+    checked_datasets = set()  # two collections of tasks share one
+    for collection, dataset, time in DOCUMENTS:
+        if collection in collections:
+            if dataset not in checked_datasets:
+                yield dataset, "its time contradicts the time in its _id", _wrong_times(stores, dataset, time)
+            checked_datasets.add(dataset)
+            yield dataset, "a Hong Kong code was changed", _wrong_codes(stores, source, collection, dataset)
 
 
 def _wrong_averages(stores: Stores, source: DocumentSource) -> Iterator[str]:
