@@ -1,7 +1,8 @@
-"""Erase a person from every tier and region, and apply erasures again after a restore or a failover.
+"""Erase people from every tier and region, and repeat erasures that a restore or a failover has undone.
 
-The person's name exists only in this process. The ledger, the audit trail, the certificate and the compliance records
-contain a keyed hash, by which `reapply_erasures` recognizes the person's rows when a restore has brought them back.
+Tiering never records the ID of an erased person. The metadata database, the audit trail, the certificate and the
+compliance records contain only a keyed hash of the ID. When a restore brings the person's rows back, `reapply_erasures`
+recognizes the rows by that hash.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ WAIT_SECONDS = 600.0
 def erase_person(
     stores: Stores, person: DataSubject, reason: str, actor: str, now: datetime, **options: Any
 ) -> dict[str, Any]:
-    """Erase one person and return the certificate; see `erase_people`."""
+    """Erase one person's data from every tier and region, and return the erasure certificate.
+
+    The options and errors are the same as for `erase_people`.
+    """
     return erase_people(stores, [person], reason, actor, now, **options)[0]
 
 
@@ -76,23 +80,24 @@ def erase_people(
     backup_days: int = 0,
     scan_rate: float = SCAN_MEGABYTES_PER_SECOND,
 ) -> list[dict[str, Any]]:
-    """Erase people and return their certificates in the same order. After a crash, run it again to resume.
+    """Erase several people's data from every tier and region, and return one certificate per person, in order.
 
-    Rows that are written concurrently may remain; a second run erases them.
+    After a crash, call the function again to resume. Rows that are written during the erasure may remain, and a second
+    run erases them.
 
-    `except_locked` skips rows under a legal hold or object lock; the certificate lists them with their end dates.
-    `wait_seconds` limits the wait for a move of a unit that contains the person's rows. `backup_days` is the longest
-    retention of a backup, from which the certificate states when the last one with the person expires.
-    `scan_rate` limits the scans, in MB/s; 0 means no limit.
+    `except_locked` skips rows under a legal hold or S3 Object Lock, and the certificate lists those rows with their end
+    dates. `wait_seconds` limits how long to wait if the person's rows are being moved. `backup_days` is the longest
+    time that a backup is kept, which tells when the last backup with the person expires. `scan_rate` limits the scans,
+    in MB/s, and 0 means no limit.
 
     Raises:
-        NotReconciled: a store was restored, so the ledger may not know every copy. Nothing was changed.
-        SchemaMismatch: a subject is no column, or has a type that cannot be compared. Nothing was changed.
-        ErasureRefused: a hold or lock blocks the erasure. Nothing was changed.
-        DocumentConflict: an upsert has split one of the person's documents. Nothing was changed.
-        InDeepArchive: archived objects must be restored before they can be searched. The restore was requested, nothing
+        NotReconciled: A database or bucket was restored, so Tiering may not know every copy. Nothing was changed.
+        SchemaMismatch: The column that identifies people is missing or cannot be compared. Nothing was changed.
+        ErasureRefused: A legal hold or S3 Object Lock blocks the erasure. Nothing was changed.
+        DocumentConflict: An upsert created a second, partial version of a moved document. Nothing was changed.
+        InDeepArchive: Archived files must be restored before they can be searched. The restore was requested, nothing
             was changed, and the error says when to retry.
-        LeaseHeld: a move or a round of `tiering adopt` did not finish in time, or another erasure is running. Retry.
+        LeaseHeld: A move or a copy by `tiering adopt` did not finish in time, or another erasure is running. Retry.
     """
     with begin_operation(stores, Operation.ERASE, actor):
         require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
@@ -131,7 +136,10 @@ def erase_people(
 
 
 def _with_aliases(request: ErasureRequest, person: DataSubject) -> ErasureRequest:
-    """Return the request with hashes of the person's other IDs, even in types that no subject column uses yet."""
+    """Return the erasure request with hashes of the other forms of the person's ID, such as its UUID form.
+
+    Forms that no column uses yet are included too.
+    """
     ids = person.ids.union(*map(derive_ids, person.ids_in(IdType.TEXT)))
     return replace(request, aliases=hash_aliases(bytes.fromhex(request.salt), person.name, ids))
 
@@ -146,9 +154,9 @@ def _erase_and_certify(
     actor: str,
     wait_seconds: float,
 ) -> dict[DataSubject, dict[str, Any]]:
-    """Erase, search for traces, and issue the certificates.
+    """Erase the people's data, scan all storage for leftovers, and issue a certificate for each person.
 
-    If the search finds rows or manifests that can be erased, erasure and search are repeated once.
+    If the scan finds rows or Iceberg manifests that can be erased, the erasure and the scan are repeated once.
     """
     registry = ErasureRegistry([*old_registry.requests, *(erasure.request for erasure in erasures.values())])
     plans = rounds.run_rounds(stores, plans, locator, erasures, now, actor, wait_seconds)
@@ -189,13 +197,13 @@ def _erase_and_certify(
 
 
 def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
-    """Erase again whoever a restore, a failover or an import has brought back, and finish incomplete erasures.
+    """Erase people again whose data came back through a restore, a failover or an import.
 
-    Rows that are dated after a person's erasure are kept. Holds and locks are respected. Each person who is erased
-    again gets a new certificate that refers to the first.
+    Incomplete erasures are finished too. Rows that are dated after a person's erasure are kept, and so are rows under a
+    legal hold or S3 Object Lock. Each person who is erased again gets a new certificate that refers to the first.
 
     Returns:
-        A sentence for each thing that was applied again, or that cannot be yet.
+        Messages for the user about what was erased again, and about what cannot be erased yet.
     """
     if not dry_run:
         synchronize_records(stores)
@@ -245,11 +253,13 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
 
 
 def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
-    """Finish the erasures that could not reach another region. People are matched by hash, so no IDs are needed.
+    """Finish the erasures that are incomplete because another region was unreachable.
+
+    People are recognized by the stored hashes of their IDs, so the IDs themselves are not needed.
 
     Raises:
-        NotReconciled: after a failover, this region must be erased from first.
-        LeaseHeld: an erasure is running.
+        NotReconciled: A failover has happened, and the erasures must be repeated in this region first.
+        LeaseHeld: Another erasure is running.
     """
     with begin_operation(stores, Operation.FINISH_ERASURES, actor):
         synchronize_records(stores)
@@ -257,7 +267,11 @@ def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
 
 
 def _group_by_run(recognized: search.Recognized) -> list[dict[DataSubject, ErasureRequest]]:
-    """Group the people whose erasures cover the same times, and map each person to their first request."""
+    """Group previously erased people so that each group can be erased again in one run.
+
+    People share a group if their erasures apply to the same row timestamps. Each group maps a person to that person's
+    first erasure request.
+    """
     ids: dict[ErasedSubject, set[TypedId]] = {}
     for subject, typed_id in recognized:
         is_name = typed_id.space == IdType.TEXT
@@ -319,7 +333,10 @@ def _reapply_together(
 
 
 def _datasets_with_manifest_hits(stores: Stores, proofs: Sequence[ErasureProof]) -> list[Dataset]:
-    """List the datasets with a trace in their Iceberg metadata: manifests keep the bounds of deleted files."""
+    """List the datasets whose Iceberg manifests still mention an erased person.
+
+    This can happen because manifests keep the minimum and maximum column values of deleted files.
+    """
     hits = chain.from_iterable(proof.hits for proof in proofs)
     places = [hit.place for hit in hits if ".avro" in hit.place]
     datasets = []
@@ -345,7 +362,7 @@ def _record_clean_objects(
     new_registry: ErasureRegistry,
     unclean_places: Collection[str],
 ) -> None:
-    """Note which lake objects and whether Redis are free of erased people, so that `reapply_erasures` can skip them."""
+    """Record which Parquet files, and whether Redis, hold no erased person, so that later searches skip them."""
     # A reapplication searches without the documents' `_id`s, which only this run has added.
     survey = replace(survey, links={name: link for name, link in survey.links.items() if name != ORIGINALS})
     keys = (key for dataset in subject_datasets(stores) for key in lake.object_keys(stores, dataset))
@@ -370,9 +387,10 @@ def _finish_erasures(
     *,
     dry_run: bool = False,
 ) -> list[str]:
-    """Issue a new certificate for each incomplete erasure that has since reached one of its outstanding locations.
+    """Continue the incomplete erasures, and issue a new certificate for each erasure that has made progress.
 
-    `missing_places` lists the lake objects that could not be searched; None if the lake was not searched at all.
+    An erasure makes progress when it reaches a location that it had to skip before. `missing_places` lists the
+    locations that could not be searched this time, and is None if the Parquet files were not searched at all.
     """
     certificates = erasure_ledger.list_unfinished_certificates(stores.warm)
     if not certificates:

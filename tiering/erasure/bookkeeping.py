@@ -1,7 +1,8 @@
-"""Decide where a match of a numeric ID is a coincidence, when searching for traces of an erased person.
+"""Recognize false matches of a numeric ID during the scan for an erased person's remaining data.
 
-Tiering's own counts, sizes, times and field ids can equal such an ID by chance. Records that copy values from rows,
-such as validation samples and the key ranges of lake files, are not exempted.
+An ID such as 42 can equal one of Tiering's own row counts, sizes, times or field IDs by chance, so such matches are
+ignored. Matches still count in records that copy values from rows, such as the sample rows of data quality checks and
+the key ranges of Parquet files.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from tiering.erasure.plan import DataSubject
 from tiering.model.subjects import IdType, canonical_text
 
 COMMON_DIGITS_MAX = 10
-"""The most digits of an ID that is likely to equal one of Tiering's own numbers by chance."""
+"""A numeric user ID with up to this many digits may equal one of Tiering's own counts or sizes by chance."""
 
 NUMBERS_NOT_COVERED = (
     "an ID that is a number, where numbers occur by chance: numeric columns other than a subject, and their "
@@ -42,13 +43,16 @@ _RECORD_PREFIXES = ("iceberg/", "erasure/", "compliance/", "audit/head/", "_mark
 
 
 def has_common_number(person: DataSubject, digits_max: int = COMMON_DIGITS_MAX) -> bool:
-    """Return whether a person's ID is an integer that our records can contain by chance."""
+    """Return whether a person's ID is an integer short enough to appear in Tiering's own records by chance."""
     number = canonical_text(IdType.INTEGER, person.name)
     return number is not None and len(number) <= digits_max
 
 
 def is_chance_in_object(person: DataSubject, key: str) -> bool:
-    """Return whether a match of the person's ID in the lake object `key` should be ignored as a coincidence."""
+    """Return whether a match of the person's ID in the S3 object `key` should be ignored as a coincidence.
+
+    This applies to short numeric IDs in metadata files, which contain many numbers.
+    """
     if not key.startswith(_RECORD_PREFIXES):
         return False
     # A manifest has the bounds of text subjects. Its own numbers are binary, but their bytes can spell one digit.

@@ -1,6 +1,6 @@
-"""Record the start of an erasure, and issue its certificate at the end.
+"""Record the start of a person's erasure, and issue the erasure certificate at the end.
 
-Both are written outside the database before they are written to the ledger.
+Both records are written outside the database first, and then to Tiering's metadata tables.
 """
 
 from __future__ import annotations
@@ -31,14 +31,17 @@ CERTIFICATE_PREFIX = "erasure/"
 
 
 def salts_for(registry: ErasureRegistry, names: Sequence[str]) -> list[bytes]:
-    """Return the salt of each person's earlier erasure, or else the one that all new erasures share."""
+    """Return the salt with which to hash each person's ID.
+
+    A person who was erased before keeps the earlier salt. Everybody else gets one shared salt.
+    """
     # With a shared salt, a search hashes each subject value once instead of once for each erasure.
     shared_salt = registry.requests[0].salt if registry.requests else secrets.token_hex(32)
     return [bytes.fromhex(subject.first.salt if subject else shared_salt) for subject in map(registry.find, names)]
 
 
 def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
-    """Record an erasure request and start the erasure, or resume the same person's unfinished erasure.
+    """Record a request to erase a person, or resume that person's unfinished erasure.
 
     This function sets the request's id and start time.
     """
@@ -71,9 +74,10 @@ def issue_certificate(
     stays_open: bool = False,
     was_found: bool = False,
 ) -> dict[str, Any]:
-    """Store the certificate and add its hash to the audit chain. Return it with its location and hash.
+    """Write an erasure's certificate to S3, add its hash to the audit trail, and return the certificate.
 
-    `was_found` says that the certificate which this one continues has found the person.
+    The result includes the certificate's location and hash. Set `was_found` if an earlier certificate of the same
+    erasure reported that the person's data was found.
     """
     request = erasure.request
     places = _to_json_types(erasure_ledger.list_places(stores.warm, erasure.erasure_id))
@@ -118,7 +122,10 @@ def issue_certificate(
 
 
 def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, *, dry_run: bool = False) -> list[str]:
-    """Put the erasures and certificates that the ledger has lost back into it. Return a sentence for each erasure."""
+    """Recreate the erasure records that a restore has removed from Tiering's metadata database.
+
+    The requests and certificates are taken from their copies outside the database. Return a message for each erasure.
+    """
     # A restored ledger issues the same ids again, so an erasure is identified by its person and its start.
     rows = {(row.subject_hash, row.opened_at): row for row in erasure_rows(stores.warm)}
     requests = {(request.subject_hash, request.opened_at): request for request in registry.requests}

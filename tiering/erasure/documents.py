@@ -1,7 +1,9 @@
-"""Erase a person's documents from MongoDB: a dataset's hot, warm and trash collections, and its read copies.
+"""Erase a person's documents from MongoDB.
 
-An unfinished move is reset and makes its copy again. A committed move whose source still awaits cleanup is completed
-first, because that step reads the copy that the erasure destroys.
+This covers a dataset's hot and warm collections, the old copies kept for undo, and the copies made for reading.
+
+An unfinished move is reset, so that it copies its documents again. If a committed move has not yet removed its source
+documents, that step is completed first, because the step reads the copy that the erasure destroys.
 """
 
 from __future__ import annotations
@@ -37,10 +39,10 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
 class DocumentErasure:
-    """Erases from the hot and warm collections of a dataset."""
+    """Finds and erases people's documents in the MongoDB collections of a dataset."""
 
     def find(self, stores: Stores, column: SubjectColumn, locator: RowLocator) -> list[PersonRows]:
-        """Find the collections of a dataset that contain the people's documents, and count them per unit."""
+        """Find the MongoDB collections that contain the people's documents, and count the documents per time range."""
         dataset = column.dataset
         places = []
         for side, documents in list_servers(stores):
@@ -53,9 +55,10 @@ class DocumentErasure:
         return places
 
     def require_no_conflict(self, stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
-        """Raise DocumentConflict if a person's moved document has a hot version without the subject field.
+        """Raise DocumentConflict if the erasure would overlook a newer version of one of the person's documents.
 
-        An upsert creates such a version when it does not find the moved document. The erasure would overlook it.
+        An upsert that does not find a moved document creates a new version in the hot collection. That version may lack
+        the field that identifies the person.
         """
         dataset = column.dataset
         finder = ConflictFinder(stores, dataset)
@@ -75,7 +78,7 @@ class DocumentErasure:
             raise errors.DocumentConflict("erase from", dataset.name, cause, hint)
 
     def visit_subjects(self, stores: Stores, column: SubjectColumn, visit: Callable[[Subjects], None]) -> None:
-        """Pass the subject values of each of a dataset's collections to `visit`."""
+        """Read the user IDs in each of a dataset's MongoDB collections, and pass them to the callback `visit`."""
         for _, documents in list_servers(stores):
             for collection in _dataset_collections(stores, documents, column.dataset):
                 visit(erasure_mongo.iter_subjects(documents, collection, column, time_field(column.dataset)))
@@ -83,16 +86,16 @@ class DocumentErasure:
     def find_equal_texts(
         self, stores: Stores, column: SubjectColumn, names: Sequence[str], texts: Sequence[str]
     ) -> list[tuple[int, str]]:
-        """Return (index in `names`, text) for each text that equals a name under the hot collection's collation.
+        """Find the `texts` that equal one of the `names` under the collation of the application's collection.
 
-        The other tiers do not have that default collation.
+        Return (index in `names`, text) pairs. The collections of the other tiers do not have that default collation.
         """
         return erasure_mongo.find_equal_texts(stores.hot_documents, column.collation, names, texts)
 
     def times_after(
         self, stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
     ) -> Iterator[tuple[DataSubject, datetime]]:
-        """Yield the times of the people's documents in these places that are dated after `until`."""
+        """Yield (person, timestamp) for the people's documents in `places` that are dated after `until`."""
         by_side = dict(list_servers(stores))
         for item in places:
             if item.store == "documents":
@@ -110,10 +113,12 @@ class DocumentErasure:
         spared_ranges: SparedRanges,
         actor: str,
     ) -> None:
-        """Delete the documents found, except in the spared time ranges, and update the counts of warm units.
+        """Delete the people's documents from the given collections, and update Tiering's document counts.
+
+        Documents in the time ranges `spared_ranges` are kept.
 
         Raises:
-            LeaseHeld: a unit is being moved; the caller retries.
+            LeaseHeld: Some of the documents are being moved. The caller should retry.
         """
         by_side = dict(list_servers(stores))
         dataset = column.dataset
@@ -146,7 +151,7 @@ def _document_times(
 
 
 def list_servers(stores: Stores) -> list[tuple[Side, MongoDatabase]]:
-    """List the configured MongoDB databases; one that serves both tiers is listed once."""
+    """List the hot and warm MongoDB databases. A database that serves both tiers is listed once."""
     databases = [(Side.HOT, stores.hot_documents), (Side.WARM, stores.warm_documents)]
     if databases[0][1].url.get_secret_value() == databases[1][1].url.get_secret_value():
         databases = databases[:1]
@@ -161,7 +166,7 @@ def _dataset_collections(stores: Stores, documents: MongoDatabase, dataset: Data
 def _recount_warm_units(
     stores: Stores, dataset: Dataset, documents: MongoDatabase, collection: str, begins: Sequence[datetime]
 ) -> None:
-    """Update the ledger's counts of warm units, and remove units that are now empty."""
+    """Recount the documents of the given warm time ranges, and remove the records of ranges that are now empty."""
     for begin in begins:
         record = stores.ledger.unit(dataset.name, begin)
         if record is None or record.tier is not Tier.WARM:

@@ -1,6 +1,6 @@
-"""Define the interface through which an erasure works on tables and on collections.
+"""Define the interface through which an erasure works on both PostgreSQL tables and MongoDB collections.
 
-Lake files are handled in the same way for both, by lake.py.
+Parquet files are not part of this interface, because lake.py handles them in the same way for both.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from tiering.stores.opening import Stores
 
 
 class ErasureEffects(Protocol):
-    """Finds and erases a person in the hot and warm stores."""
+    """The operations for finding and erasing people in a database, implemented for PostgreSQL and for MongoDB."""
 
     def find(self, stores: Stores, column: SubjectColumn, locator: RowLocator) -> list[PersonRows]:
-        """Find the places that contain the people's rows, and count them per unit."""
+        """Find the tables or collections that contain the people's rows, and count the rows per time range."""
 
     def require_no_conflict(self, stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
-        """Refuse if part of a person's data would remain because that part lacks the subject field."""
+        """Raise an error if some of a person's data would be missed because it lacks the user ID field."""
 
     def visit_subjects(self, stores: Stores, column: SubjectColumn, visit: Callable[[Subjects], None]) -> None:
-        """Pass all subject values to `visit`, some at a time."""
+        """Read all user IDs that are stored in `column`, and pass them in batches to the callback `visit`."""
 
     def find_equal_texts(
         self, stores: Stores, column: SubjectColumn, names: Sequence[str], texts: Sequence[str]
     ) -> list[tuple[int, str]]:
-        """List the texts that equal a name under the column's collation, each with that name's position."""
+        """Find the `texts` that equal one of the `names` under the column's collation, as (name index, text) pairs."""
 
     def times_after(
         self, stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
     ) -> Iterator[tuple[DataSubject, datetime]]:
-        """Yield the times of the people's rows in these places that are dated after `until`."""
+        """Yield (person, timestamp) for the people's rows in the given locations that are dated after `until`."""
 
     def erase(
         self,
@@ -51,11 +51,11 @@ class ErasureEffects(Protocol):
         spared: SparedRanges,
         actor: str,
     ) -> None:
-        """Erase the people from these places, except in the spared time ranges."""
+        """Delete the people's rows from the given tables or collections, except in the time ranges `spared`."""
 
 
 def effects_of(dataset: Dataset) -> ErasureEffects:
-    """Return the ErasureEffects implementation for a table or a collection."""
+    """Return the object that erases people from this dataset's database, which is PostgreSQL or MongoDB."""
     table: ErasureEffects = TableErasure()
     documents: ErasureEffects = DocumentErasure()
     return select_by_kind(dataset, table=table, documents=documents, files=None)

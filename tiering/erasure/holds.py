@@ -1,6 +1,6 @@
-"""Check whether legal holds cover the rows that an erasure has found.
+"""Check whether legal holds protect the rows that an erasure is about to delete.
 
-The erasure counts rows per unit (time range), so it knows only the start of each row's unit.
+An erasure counts rows per time range, so holds are compared with whole time ranges and not with single rows.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from tiering.stores.opening import Stores
 def find_hold_reason(
     holds: DatasetHolds, dataset: Dataset, begin: datetime | None, grid: UnitGrid | None
 ) -> str | None:
-    """Return the reason of the legal hold on the unit that starts at `begin`, or None if it is not held.
+    """Return the reason for the legal hold on the time range that starts at `begin`, or None if there is no hold.
 
-    `grid` gives the unit's bounds. It can be None for rows in the copy of a moved unit.
+    `grid` supplies the boundaries of the dataset's time ranges. It can be None for rows that have already been moved.
     """
     if begin is None or grid is None:
         return holds.reason_for_copy(begin)
@@ -40,7 +40,11 @@ def require_no_hold(
     begins: Iterable[datetime | None],
     grid: UnitGrid | None = None,
 ) -> None:
-    """Raise HeldError if a hold was placed since the search. No hold can be placed until the transaction ends."""
+    """Raise HeldError if a legal hold now protects any of the time ranges that start at `begins`.
+
+    This catches holds that were placed after the erasure's search. No new hold can be placed until the transaction
+    ends.
+    """
     holds = lock_dataset_holds(stores, ledger, dataset)
     for begin in begins:
         if reason := find_hold_reason(holds, dataset, begin, grid):

@@ -1,7 +1,7 @@
-"""Parse a file with one ID per line, as editors and spreadsheets save it.
+"""Parse a file that lists the IDs of people to erase, one per line, as saved by an editor or a spreadsheet.
 
-A misread ID would get a certificate while the person's rows stay, so any doubtful line is refused. Errors give the
-line's number, never its text.
+Any doubtful line is rejected, because a misread ID would get an erasure certificate while the person's rows remain.
+Error messages give the line number, and never the text of the line.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ _PROBLEMS = (
 
 
 def parse_id_list(data: bytes) -> list[str]:
-    """Return the IDs in order, without surrounding spaces or quotes. Raises ValueError."""
+    """Parse a file with one user ID per line, and return the IDs without surrounding spaces or quotes.
+
+    Raises:
+        ValueError: The file is empty, is not valid text, or has a line that does not look like an ID.
+    """
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
@@ -47,7 +51,10 @@ def parse_id_list(data: bytes) -> list[str]:
 
 
 def _has_header(names: list[str]) -> bool:
-    """Return whether the first line is a usual column name, or the only one without a digit or an `@`."""
+    """Return whether the first line of an ID list looks like a column header.
+
+    A header is a common column name such as `user_id`, or the only line that has neither a digit nor an `@`.
+    """
     plain_words = [name for name in names if not _DIGIT_OR_AT.search(name)]
     return bool(_HEADER.fullmatch(names[0])) or (len(names) > 1 and plain_words == names[:1])
 

@@ -1,8 +1,10 @@
-"""Work out the IDs under which each person's rows are stored, before anything is searched or changed.
+"""Work out all IDs under which a person's rows are stored, before an erasure searches or changes anything.
 
-Most follow from the name (model/subjects.py). Three kinds must be read from the stores: the spellings that a collation
-takes for equal, the keys of the parent rows whose children moved before the family had a subject, and the `_id`s of the
-documents of TradingAgents-CN that name the person only in their contents.
+Most IDs are derived from the ID that the user gave (see model/subjects.py). Three kinds must be looked up:
+
+- Other spellings that a column's collation treats as equal, such as `Alice` for `alice`.
+- The keys of the person's parent rows, if child rows were moved before the policy said which column identifies people.
+- The `_id`s of TradingAgents-CN documents that mention the person only in their contents.
 """
 
 from __future__ import annotations
@@ -31,17 +33,19 @@ from tiering.stores.opening import Stores
 
 SPELLINGS_AT_ONCE = 5000
 _TRACED_SPACES = (IdType.TEXT, IdType.UUID, IdType.OBJECT_ID)
-"""The ID types that the search for leftover traces always needs, whatever the subject columns' types are."""
+"""The forms of a person's ID that the scan for leftover data always looks for, whatever the column types are."""
 
 
 def locate_people(
     stores: Stores, people: Sequence[DataSubject], scan_rate: float = SCAN_MEGABYTES_PER_SECOND
 ) -> RowLocator:
-    """Resolve all IDs of the given distinct people, and return a RowLocator for their erasure. Read-only.
+    """Look up all IDs of the people to erase, and return a RowLocator that can find their rows.
+
+    `people` must have no duplicates. Nothing is changed.
 
     Raises:
-        PolicyError, SchemaMismatch: a subject cannot be searched.
-        BadArgument: two IDs are spellings of one.
+        PolicyError, SchemaMismatch: A column that identifies people cannot be searched.
+        BadArgument: Two of the IDs are different spellings of the same value.
     """
     require_definitions(stores)
     survey = survey_subjects(stores)
@@ -54,7 +58,10 @@ def locate_people(
 
 
 def require_definitions(stores: Stores) -> None:
-    """Raise PolicyError if the definition of a dataset with a `subject` has changed since rows were moved."""
+    """Raise PolicyError if a dataset with personal data was redefined in the policy file after its rows were moved.
+
+    A dataset has personal data if it declares a `subject`, the column that identifies a person.
+    """
     for dataset in stores.policies.datasets:
         if dataset.subject and dataset.form is not Form.FILES:
             require_definition(stores, dataset)
@@ -67,9 +74,10 @@ def resolve_people(
     scan_rate: float,
     skipped_keys: Collection[str] = (),
 ) -> RowLocator:
-    """Look up each person's alternative spellings and parent keys, and return a RowLocator with those IDs.
+    """Look up the other IDs under which the people's rows are stored, and return a RowLocator with all their IDs.
 
-    Problems that concern these people are added to the locator's survey.
+    Examples are other spellings of an ID and the keys of parent rows. Anything that prevents a complete search for
+    these people is added to the locator's `survey.problems`.
     """
     survey = replace(survey, problems=list(survey.problems))
     spaces = set(chain(_TRACED_SPACES, *(column.spaces for column in survey.columns)))
@@ -88,9 +96,9 @@ def resolve_people(
 def _add_document_ids(
     stores: Stores, survey: SubjectSurvey, column: SubjectColumn, people: Sequence[DataSubject]
 ) -> Sequence[DataSubject]:
-    """Add the `_id`s of the documents of TradingAgents-CN that name a person only in their contents.
+    """Extend each person's IDs with the `_id`s of TradingAgents-CN documents whose contents name that person.
 
-    Their rows are then erased like the child rows of a parent, by a second column that this adds to the survey.
+    The `id` column is added to `survey` as a second column to search, so these documents are erased like child rows.
     """
     ids = load_platform().list_document_ids(stores, {person.name for person in people})
     if not ids:
@@ -103,7 +111,7 @@ def _add_document_ids(
 def match_spellings(
     stores: Stores, column: SubjectColumn, people: Sequence[DataSubject], texts: Iterable[str]
 ) -> list[tuple[DataSubject, str]]:
-    """Ask the server which texts equal a person's ID under a column's collation. Return (person, text) pairs."""
+    """Ask the database which texts equal a person's ID under a column's collation. Return (person, text) pairs."""
     people = [person for person in people if person.ids_in(column.space)]
     names = [person.ids_in(column.space)[0] for person in people]
     matches = []
@@ -117,7 +125,7 @@ def match_spellings(
 def _add_spellings(
     stores: Stores, column: SubjectColumn, people: Sequence[DataSubject], skipped_keys: Collection[str]
 ) -> list[DataSubject]:
-    """Return the people with the further spellings that the column's collation treats as equal to their ID.
+    """Extend each person's IDs with the spellings that the column's collation treats as equal, such as `ALICE`.
 
     Besides the stored spellings, common variants are added, so that rows brought back by a restore are recognized.
     """
@@ -144,9 +152,9 @@ def _add_spellings(
 def _add_parent_keys(
     stores: Stores, column: SubjectColumn, locator: RowLocator, skipped_keys: Collection[str]
 ) -> Sequence[DataSubject]:
-    """Add the keys of each person's parent rows to their IDs, to find child rows that lack the subject column.
+    """Extend each person's IDs with the keys of their parent rows, to find child rows that have no user ID column.
 
-    If the keys do not identify the person's child rows reliably, report a problem in the survey.
+    If the keys do not identify the person's child rows reliably, add a problem to `locator.survey`.
     """
     child = column.dataset
     survey = locator.survey
@@ -189,9 +197,9 @@ def _find_shared_keys(
     locator: RowLocator,
     skipped_keys: Collection[str],
 ) -> set[tuple[DataSubject, str]]:
-    """Return the parent keys that also occur in another person's row.
+    """Return those keys of the people's parent rows that another person's row also uses.
 
-    This is possible because the hot table allows the key of a moved row to be reused.
+    This is possible because the application can reuse a key after the row with that key has been moved.
     """
     if not keys:
         return set()
@@ -217,7 +225,7 @@ def _may_lack_subject(person: DataSubject, at: datetime | None, unknown_until: d
 def _read_keys(
     stores: Stores, column: SubjectColumn, key_column: SubjectColumn, locator: RowLocator, skipped_keys: Collection[str]
 ) -> Counter[KeyedRow]:
-    """Read the key of each of the people's rows, in every tier and in the trash."""
+    """Read the key of each row that belongs to the people, in every tier and in the old copies kept for undo."""
     rows = Counter(tables.read_keys(stores, column, key_column, locator))
     matcher = erasure_lake.SubjectMatcher(column, locator.people)
     for key in set(lake.object_keys(stores, column.dataset)).difference(skipped_keys):

@@ -1,8 +1,9 @@
-"""Erase a person's rows from the lake: rewrite the files, verify and swap them in, and purge the old state.
+"""Erase a person's rows from the Parquet files on S3, by rewriting the files and deleting the old versions.
 
-Row counts and fingerprints are sums, so each new file is verified to equal the old one minus the people's rows. Files
-are swapped in batches, with Iceberg and the ledger in one transaction. The old snapshots, manifests (whose column
-bounds contain values) and object versions are then deleted. There is no undo window.
+Each new file is verified: its row count and checksum must equal those of the old file minus the erased rows. Files are
+replaced in batches, and one transaction updates both the Iceberg table and Tiering's metadata. The old S3 object
+versions, Iceberg snapshots and manifests are then deleted, since manifests contain column values too. An erasure cannot
+be undone.
 """
 
 from __future__ import annotations
@@ -54,32 +55,36 @@ from tiering.stores.progress import Progress
 PARALLEL_READS = 8
 PARALLEL_REWRITES = 2
 PARALLEL_ROWS_MAX = 1_000_000
-"""Files with more rows are rewritten one at a time, because each needs the full memory of a sort."""
+"""Parquet files with more rows than this are rewritten one at a time, because sorting them needs much memory."""
 UNITS_PER_SWAP = 50
-"""Files swapped per transaction. Other publishers wait for that transaction."""
+"""The most Parquet files that one transaction replaces. Other writers of the Iceberg table must wait for it."""
 
 UNREADABLE = (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive)
-"""Errors that a preliminary read of a file may ignore, because the main search raises or reports them."""
+"""Errors that may be ignored when looking up IDs in a Parquet file, because the main search reports them later."""
 
 FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
 class RewrittenFile:
-    """A unit's file before and after the rewrite. `new` is None if it contained only the people's rows."""
+    """The records of a Parquet file before and after people were erased from it. `new` is None if no rows remain."""
 
     old: UnitRecord
     new: UnitRecord | None
 
 
 def object_keys(stores: Stores, dataset: Dataset) -> list[str]:
-    """List the keys of a dataset's objects, including those that a delete marker hides."""
+    """List the S3 keys of a dataset's data files, including deleted files of which an old version still exists."""
     return sorted({v.key for v in stores.objects.versions(f"lake/{dataset.name}/") if not v.is_delete_marker})
 
 
 @contextmanager
 def open_object(stores: Stores, objects: Bucket, key: str) -> Iterator[IO[bytes]]:
-    """Open an object or, if a delete marker hides it, its newest version. Raise NotFound if it has none."""
+    """Open an S3 object for reading. If the object was deleted, open its newest remaining version.
+
+    Raises:
+        NotFound: No version of the object exists.
+    """
     with ExitStack() as stack:
         try:
             # Use the raw file: the buffer's read-ahead would also download the columns between the wanted ones.
@@ -97,12 +102,13 @@ def open_object(stores: Stores, objects: Bucket, key: str) -> Iterator[IO[bytes]
 def find_person_rows(
     stores: Stores, column: SubjectColumn, locator: RowLocator, skipped_keys: Collection[str] = ()
 ) -> list[PersonRows]:
-    """Find the objects of a dataset that contain the people's rows, including superseded and unknown ones.
+    """Find the Parquet files of a dataset that contain the people's rows.
 
-    A damaged superseded object may contain anybody's rows. It counts as having one row of each person, and is deleted.
+    The search includes replaced files and files that Tiering has no record of. A replaced file that is damaged could
+    contain anybody's rows, so it is reported as having one row of each person, which causes its deletion.
 
     Raises:
-        CorruptCopy: another object is damaged.
+        CorruptCopy: A file other than a replaced file is damaged.
     """
     dataset = column.dataset
     keys = [key for key in object_keys(stores, dataset) if key not in skipped_keys]
@@ -160,7 +166,7 @@ def _is_damaged(objects: Bucket, key: str) -> bool:
 def times_after(
     stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
 ) -> Iterator[tuple[DataSubject, datetime]]:
-    """Yield the times of the people's rows in these places that are dated after `until`."""
+    """Yield (person, timestamp) for the people's rows in the given Parquet files that are dated after `until`."""
     matcher = SubjectMatcher(column, locator.people)
     for key in {stores.key(item.place) for item in places if item.store == "lake"}:
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
@@ -170,7 +176,7 @@ def times_after(
 def list_missing_objects(
     stores: Stores, datasets: Iterable[Dataset], ignored_keys: Collection[str] = ()
 ) -> list[OutstandingPlace]:
-    """List the cold units that cannot be searched because their object is missing, except the keys `ignored_keys`."""
+    """List the Parquet files that an erasure cannot search because they are missing from S3, except `ignored_keys`."""
     until = "the object is back; `tiering reconcile` then erases in it"
     return [
         OutstandingPlace("lake", record.location, f"the object of {record.unit.name} is missing", until)
@@ -199,7 +205,7 @@ def erase_from_lake(
     erasures: RunningErasures,
     actor: str,
 ) -> None:
-    """Rewrite the objects found without the people's rows, and purge the old objects."""
+    """Rewrite the given Parquet files without the people's rows, and permanently delete the old files."""
     dataset = column.dataset
     cold_records = {record.location: record for record in stores.ledger.units(dataset.name) if record.tier is Tier.COLD}
     by_location = _group_by_location(places)
@@ -241,7 +247,7 @@ def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, matcher:
 
 
 def _with_file_names(dataset: Dataset, present_names: Mapping[str, str]) -> Dataset:
-    """Return the dataset with the column names that an older file uses.
+    """Return a copy of the dataset's settings that uses the column names of an older Parquet file.
 
     `present_names` maps the file's column names to the current names.
     """
@@ -268,7 +274,10 @@ def _swap_files(
     erasures: RunningErasures,
     actor: str,
 ) -> None:
-    """Publish the new files and retire the old ones in one transaction. Units that changed meanwhile are skipped."""
+    """Replace the old Parquet files with the rewritten files, in Iceberg and in Tiering's metadata, atomically.
+
+    A file is skipped if another process has changed its time range since the rewrite.
+    """
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
 
@@ -312,10 +321,10 @@ def _swap_files(
 def purge_old_objects(
     stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasures: RunningErasures, actor: str
 ) -> None:
-    """Delete what still refers to the person: all versions of the old files, snapshots and unreferenced manifests.
+    """Permanently delete the replaced Parquet files, old Iceberg snapshots and unused manifests after an erasure.
 
-    Idempotent, and useful even without `places`, because a killed run may have left manifests behind. It holds the
-    publish lock, under which manifests are written, so an unreferenced manifest cannot become referenced.
+    The function is idempotent. It is useful even if `places` is empty, because a killed run may have left manifests
+    behind. It holds the lock that writers of manifests need, so an unused manifest cannot come into use meanwhile.
     """
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
@@ -358,10 +367,10 @@ def purge_old_objects(
 def purge_manifests(
     stores: Stores, dataset: Dataset, erased_keys: Collection[str], actor: str, *, went_back: bool, dry_run: bool
 ) -> list[str]:
-    """Delete the unreferenced manifests, if a restore has brought back one that an erasure had deleted.
+    """Delete a dataset's unused Iceberg manifests if a restore brought back a manifest that an erasure had deleted.
 
-    They are also deleted if the stores `went_back` to before an erasure: reconciling removes the erased objects again,
-    and the manifest that records this repeats their column bounds.
+    Set `went_back` if the data was restored to a time before an erasure. The manifests are then deleted too, because
+    removing the erased files again writes a manifest that repeats their minimum and maximum column values.
     """
     listing = stores.objects.versions(stores.lake.metadata_prefix(dataset.name))
     restored_keys = {version.key for version in listing if version.key in erased_keys}
@@ -379,7 +388,7 @@ def purge_manifests(
 
 
 def _expire_snapshots(stores: Stores, dataset: Dataset) -> set[str]:
-    """Keep only a new snapshot of a dataset's table, and return the objects that the table still refers to."""
+    """Replace all snapshots of a dataset's Iceberg table with one new snapshot, and return the files that it uses."""
     if not stores.lake.exists(dataset.name):
         return set()
     # Manifests retain the column bounds of removed files. An empty commit leaves them unreferenced.

@@ -1,7 +1,8 @@
-"""Locate the rows of some people in a table, and remember for the rest of a run where they were.
+"""Find people's rows in PostgreSQL tables during an erasure, and cache their positions to avoid repeated scans.
 
-A table with an index on the subject is queried each time. Any other table is scanned once, and later steps read only
-the positions found. Those miss rows that were written since, so the search for traces reads the subject column too.
+A table with an index on the user ID column is queried each time. Any other table is scanned once, and later steps read
+only the row positions that the scan found. The cached positions miss rows that were written since, so the final scan
+for leftover data reads the user ID column again.
 """
 
 from __future__ import annotations
@@ -23,12 +24,13 @@ from tiering.stores.progress import Progress
 
 
 class RowLocator:
-    """The people of one erasure run, and a cache of where their rows are.
+    """Holds the people whom one run erases, and caches where their rows were found.
 
     Attributes:
-        people: distinct. Several people must have the same `until` and `later`.
-        lake_counts: each lake object and column that was searched → its rows of each person. Objects never change.
-        clean_queries: each dataset and column in which the verifying query has found nothing.
+        people: The people to erase, without duplicates. All must have the same `until` and `later`.
+        lake_counts: The number of rows per person, for each Parquet file and column that was searched. The counts stay
+            valid because the files never change.
+        clean_queries: The (dataset, column) pairs in which the verification query found none of the people.
     """
 
     def __init__(self, people: Sequence[DataSubject], survey: SubjectSurvey, scan_rate: float) -> None:
@@ -43,17 +45,17 @@ class RowLocator:
 
     @cached_property
     def finder(self) -> MentionFinder:
-        """Finds the people's names in any data."""
+        """A MentionFinder that searches arbitrary bytes for the IDs of the people being erased."""
         return MentionFinder(self.people)
 
     def query_rows(self, database: Postgres, table: PersonTable, query: Callable[..., list[Result]]) -> list[Result]:
         """Run a query on each part of a table that may contain the people's rows, and concatenate the results.
 
-        `query(connection, scope=...)` receives the part as a SQL condition, and a connection with the people's IDs
-        bound.
+        `query(connection, scope=...)` receives a SQL condition that selects the part. The people's IDs have already
+        been stored in a setting of the connection.
 
         Raises:
-            TableReplaced: the table must be listed again.
+            TableReplaced: The table was renamed, dropped or rewritten, so the caller must list the tables again.
         """
         scopes = self._known_scopes(database, table)
         if scopes is None:
@@ -66,17 +68,17 @@ class RowLocator:
         return results
 
     def list_scopes(self, database: Postgres, table: PersonTable) -> Sequence[sql.Composable]:
-        """List SQL conditions ("scopes") that are each quick to read and together cover all the people's rows."""
+        """Return SQL conditions that together select all the people's rows in a table. Each is quick to evaluate."""
         scopes = self._known_scopes(database, table)
         return self._scan_table(database, table, lambda _, scope: [scope]) if scopes is None else scopes
 
     def forget_positions(self) -> None:
-        """Make the next search scan the tables again, because rows have moved."""
+        """Clear the cached row positions, so that the next search scans the tables again."""
         self._scopes.clear()
         self.clean_queries.clear()
 
     def forget_table(self, database: Postgres, table: PersonTable) -> None:
-        """Like `forget_positions` for one table."""
+        """Clear the cached row positions of one table, so that the next search scans that table again."""
         self._scopes.pop((database.name, table.heap.file_id), None)
 
     def _known_scopes(self, database: Postgres, table: PersonTable) -> Sequence[sql.Composable] | None:

@@ -1,6 +1,7 @@
-"""Define the data types of an erasure (the person, row locations, obstacles), and render its certificate.
+"""Define the data types that describe an erasure, and format the erasure certificate as text.
 
-Anything that is stored identifies the person only by a keyed hash.
+The types describe the person, the locations of their rows, and what blocks the erasure. Stored records identify the
+person only by a keyed hash.
 """
 
 from __future__ import annotations
@@ -27,13 +28,22 @@ from tiering.model.subjects import (
 from tiering.model.text import one_line, plural
 
 SHORT_NAME_BYTES_MAX = 5
-"""Names up to this length occur by chance: five bytes in a few gigabytes of compressed data, `12` in any JSON."""
+"""A user ID of up to this many bytes counts as short, meaning that it can appear in unrelated data by chance.
+
+For example, any five bytes occur in a few gigabytes of compressed data, and `12` occurs in almost any JSON.
+"""
 
 DISTINCT_BYTES_MIN = 6
-"""Binary IDs with fewer distinct bytes, such as the nil UUID, occur by chance in padding and in numbers."""
+"""A binary ID needs this many distinct bytes to be searched for in raw data.
+
+IDs with fewer distinct bytes, such as the nil UUID, occur by chance in padding and in numbers.
+"""
 
 PEOPLE_MAX = 1000
-"""The most people in one run. Their names are sent with each transaction, and their plans are in memory."""
+"""The most people that one run can erase.
+
+The limit exists because all their IDs are sent with each transaction, and their search results are kept in memory.
+"""
 
 SCAN_MEGABYTES_PER_SECOND = 200
 
@@ -60,18 +70,18 @@ _UNIT_KEY = re.compile(r"/(\d{8})(?:t(\d\d))?-g\d+-[0-9a-f]+\.parquet$")
 _HEX = re.compile(r"(?:[0-9a-fA-F]{2}){8,}")
 
 Subjects = Iterable[tuple[TypedId, datetime | None]]
-"""Subject values, each with the earliest time of its rows."""
+"""User IDs found in stored data, each paired with the earliest timestamp of that user's rows."""
 
 SparedRanges = Sequence[tuple[datetime, datetime]]
-"""The `[begin, end)` ranges of the units that an obstacle protects."""
+"""The `[begin, end)` time ranges that an erasure must skip because of a legal hold or S3 Object Lock."""
 
 
 @dataclass(frozen=True, slots=True)
 class DataSubject:
-    """The person whose data is to be erased. `name` is their ID, which `repr` omits.
+    """A person whose data is to be erased. `name` is the person's ID, which `repr` omits.
 
-    When an erasure is applied again, it covers only rows dated up to `until` or at one of the times in `later`. If only
-    some `known_ids` were recognized, but not the name, `name` holds the name's keyed hash.
+    When an erasure is repeated after a restore, it applies only to rows dated up to `until` or at a time in `later`. If
+    a repeated erasure recognized only other IDs of the person (`known_ids`), `name` holds a keyed hash instead.
     """
 
     name: str = field(repr=False)
@@ -81,7 +91,7 @@ class DataSubject:
 
     @property
     def ids(self) -> frozenset[TypedId]:
-        """The IDs under which the person's rows are stored. By default, the name in each type that accepts it."""
+        """All IDs under which the person's rows may be stored. By default, `name` converted to each type that fits."""
         return derive_ids(self.name) if self.known_ids is None else self.known_ids
 
     def ids_in(self, *spaces: str) -> list[str]:
@@ -89,7 +99,7 @@ class DataSubject:
         return sorted({text for space, text in self.ids if space in spaces})
 
     def with_ids(self, space: str, texts: Iterable[str]) -> DataSubject:
-        """Return the same person with more IDs."""
+        """Return a copy of the person with additional IDs. `space` is the kind of those IDs, such as UUID or text."""
         return replace(self, known_ids=self.ids | {TypedId(space, text) for text in texts})
 
     def within(self, spaces: Collection[str]) -> DataSubject:
@@ -122,23 +132,23 @@ class DataSubject:
 
     @property
     def ignores_case(self) -> bool:
-        """Whether the collation of any subject column compares this person's ID case-insensitively."""
+        """Whether this person's ID must be matched case-insensitively, because some column's collation ignores case."""
         spellings = {text for space, text in self.ids if space.startswith(COLLATED_PREFIX)}
         return self.name.swapcase() in spellings - {self.name}
 
     def covers(self, at: datetime | None) -> bool:
-        """Return whether the person's row with this time is to be erased."""
+        """Return whether this erasure applies to a row of the person that has the timestamp `at`."""
         return self.until is None or at is None or at <= self.until or at in self.later
 
     @property
     def has_short_name(self) -> bool:
-        """Whether the name is short enough to occur by chance. It then matches only as a whole value."""
+        """Whether the person's ID is so short that it could occur by chance, and must therefore match a whole value."""
         return len(self.name.encode()) <= SHORT_NAME_BYTES_MAX
 
     def is_mentioned_in(self, value: str | bytes | mmap) -> bool:
-        """Return whether a value contains the name as a whole word: `user_12` is not in `user_123`.
+        """Return whether a value contains the person's ID as a whole word. For example, `user_123` lacks `user_12`.
 
-        A short name must be the whole value or in quotes, as in JSON.
+        A very short ID must be the entire value, or be in double quotes as in JSON.
         """
         data = value.encode() if isinstance(value, str) else value
         name = self.name.encode()
@@ -150,7 +160,7 @@ class DataSubject:
 
 
 KeyedRow = tuple[DataSubject, str, datetime | None]
-"""A row's person, the canonical text of its key, and its time."""
+"""A tuple that describes one row: the person whom it belongs to, its key as normalized text, and its timestamp."""
 
 
 def number_ids(people: Sequence[DataSubject], *spaces: str) -> dict[str, int]:
@@ -160,14 +170,14 @@ def number_ids(people: Sequence[DataSubject], *spaces: str) -> dict[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class RunningErasure:
-    """A running erasure. `follows` is the id of the person's first erasure, or None if this is the first."""
+    """An erasure in progress. If the person was erased before, `follows` is the ID of their first erasure."""
 
     request: ErasureRequest
     follows: int | None
 
     @property
     def erasure_id(self) -> int:
-        """The id of its row in tiering.erasure."""
+        """The ID of this erasure in the table `tiering.erasure`."""
         return self.request.erasure_id
 
 
@@ -176,13 +186,13 @@ RunningErasures = Mapping[DataSubject, RunningErasure]
 
 @dataclass(frozen=True, slots=True)
 class PersonRows:
-    """The person's rows in one location.
+    """The number of rows that one person has in one table, collection, Parquet file or group of Redis keys.
 
     Attributes:
-        store: "hot", "warm", "lake", "documents" or "redis".
-        place: `schema.table`, `s3://bucket/key`, a collection or a key prefix.
-        counts: the start of a unit → its number of rows. None is the key for rows outside any unit.
-        column: the name of the column by which they were found.
+        store: The kind of storage: "hot", "warm", "lake" (Parquet files), "documents" (MongoDB) or "redis".
+        place: The location: `schema.table`, `s3://bucket/key`, a collection or a Redis key prefix.
+        counts: The number of rows per time range, keyed by the range's start. Rows in no range are counted under None.
+        column: The name of the column in which the person's ID was found.
     """
 
     store: str
@@ -194,13 +204,16 @@ class PersonRows:
 
     @property
     def row_count(self) -> int:
-        """The total over all units."""
+        """The total number of the person's rows in this location."""
         return sum(self.counts.values())
 
 
 @dataclass(frozen=True, slots=True)
 class ErasureObstacle:
-    """Why one unit's rows in one location cannot be erased yet. `until` is None if there is no end date."""
+    """A legal hold or S3 Object Lock that prevents erasing the rows of one time range in one location.
+
+    `until` is when the protection ends, or None if it has no end date.
+    """
 
     dataset: str
     begin: datetime | None
@@ -217,11 +230,11 @@ class ErasureObstacle:
 
 @dataclass(frozen=True, slots=True)
 class OutstandingPlace:
-    """A place that an erasure could not reach: a dataset, a lake object that cannot be read, Redis, or another region.
+    """A dataset, Parquet file, Redis server or region that an erasure could not process and must return to.
 
     Attributes:
-        store: "dataset", "lake", "redis" or "region".
-        until: a date or a condition.
+        store: The kind of location: "dataset", "lake" (a Parquet file), "redis" or "region".
+        until: The date or the condition after which the erasure can continue there.
     """
 
     store: str
@@ -231,14 +244,17 @@ class OutstandingPlace:
 
 
 UNTIL_QUERIED = "`tiering query` can read it, and the erasure is repeated"
-"""The `until` text for a dataset whose verification query failed.
+"""The certificate's wording of how to complete an erasure after the verification query of a dataset failed.
 
 `tiering reconcile` cannot resolve this, because it does not know the ID to query for.
 """
 
 
 UNTIL_REPEATED = "that is resolved, and the erasure is repeated"
-"""The `until` text for copied documents that could not be read. `tiering reconcile` cannot resolve this either."""
+"""The certificate's wording of how to complete an erasure if documents from TradingAgents-CN were unreadable.
+
+`tiering reconcile` cannot resolve this, so the user must repeat the erasure.
+"""
 
 
 def soft_delete_limits(url: str, bucket: str) -> list[str]:
@@ -253,7 +269,10 @@ def soft_delete_limits(url: str, bucket: str) -> list[str]:
 
 
 def parse_unit_begin(key: str) -> datetime | None:
-    """Return the start of the unit that a lake object's key names; None for a compacted file or any other key."""
+    """Parse the start of a Parquet file's time range from its S3 key.
+
+    Return None for a compacted file, and for a key in any other format.
+    """
     match = _UNIT_KEY.search(key)
     try:
         return match and datetime.strptime(match[1] + (match[2] or "00"), "%Y%m%d%H").replace(tzinfo=UTC)
@@ -262,11 +281,11 @@ def parse_unit_begin(key: str) -> datetime | None:
 
 
 class ErasureRefused(PermanentError):
-    """A legal hold or object lock blocks the erasure, and nothing was changed.
+    """A legal hold or S3 Object Lock blocks the erasure, so nothing was changed.
 
     Attributes:
-        obstacles: those of all people.
-        obstacles_by_person: the same, for each person of the run in order.
+        obstacles: The holds and locks that protect the data of any of the people.
+        obstacles_by_person: The holds and locks for each person, in the order in which the people were given.
     """
 
     obstacles: tuple[ErasureObstacle, ...] = ()
@@ -274,7 +293,7 @@ class ErasureRefused(PermanentError):
 
 
 def refusal_error(obstacles_by_person: Sequence[tuple[ErasureObstacle, ...]]) -> ErasureRefused:
-    """Create the error that lists every obstacle."""
+    """Create an ErasureRefused error that lists every legal hold and S3 Object Lock that blocks the erasure."""
     hint = "Lift the holds, wait for the locks to expire, or erase everything else now with --except-locked."
     obstacles = tuple(chain.from_iterable(obstacles_by_person))
     subject = "the person" if len(obstacles_by_person) == 1 else "the people"
@@ -285,15 +304,15 @@ def refusal_error(obstacles_by_person: Sequence[tuple[ErasureObstacle, ...]]) ->
 
 
 def describe_store(store: str, *, is_one_database: bool) -> str:
-    """Return a store's display name: `postgresql` instead of `warm` if one database serves both tiers.
+    """Return the name under which a storage location, such as `hot` or `warm`, is shown to the user.
 
-    Records and JSON output always call that database `warm`.
+    If one PostgreSQL database serves both tiers, it is shown as `postgresql`. Records and JSON output call it `warm`.
     """
     return "postgresql" if store == "warm" and is_one_database else store
 
 
 def certificate_text(certificate: Mapping[str, Any], *, is_one_database: bool = False) -> str:
-    """Render a certificate as text."""
+    """Format an erasure certificate as human-readable text."""
     proof = certificate["proof"]
     outstanding = certificate.get("outstanding")
     places = [

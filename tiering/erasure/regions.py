@@ -1,8 +1,10 @@
-"""Erase from the other regions' lake buckets. The databases there are replicas, and follow by themselves.
+"""Erase people from the S3 buckets in other regions that mirror the Parquet files.
 
-A mirror keeps what this region has deleted for an undo window: the objects that an erasure replaced, and older ones
-that the sweep took. Those that contain an erased person are deleted now, with all their versions, after everything that
-the mirror lacks of their dataset has been copied. People are matched by hash, so a later run needs no name.
+The databases in other regions are replicas, so they need no separate erasure.
+
+A mirror bucket keeps deleted files for the undo period, including those that an erasure replaced. Any such file that
+contains an erased person is deleted at once, with all its versions. Before that, the dataset's current files are copied
+to the mirror. People are recognized by the hashes of their IDs, so a later run does not need the IDs.
 """
 
 from __future__ import annotations
@@ -30,27 +32,31 @@ from tiering.stores.ports import Bucket
 
 @dataclass
 class PurgeResult:
-    """What was deleted in the other regions, and what is left.
+    """The result of erasing people from the S3 buckets of other regions.
 
     Attributes:
-        deleted: region → the number of objects.
-        left: the outstanding places, each with the keyed hashes of the people concerned, or None for all people.
+        deleted: The number of deleted objects in each region.
+        left: The locations that could not be cleaned, each with the ID hashes of the affected people. None in place of
+            the hashes means that everybody is affected.
     """
 
     deleted: dict[str, int] = field(default_factory=dict)
     left: list[tuple[OutstandingPlace, set[str] | None]] = field(default_factory=list)
 
     def unfinished_regions(self, subject_hashes: set[str]) -> set[str]:
-        """Return the regions in which erasure is unfinished for all these people, so no trace search is needed."""
+        """Return the regions that could not be cleaned for any of the given people, and so need not be verified yet."""
         return {item.place for item, hashes in self.left if hashes is None or subject_hashes <= hashes}
 
     def outstanding(self, subject_hash: str) -> list[OutstandingPlace]:
-        """List the places that are outstanding for one person."""
+        """List the locations in other regions from which this person could not be erased yet."""
         return [place for place, hashes in self.left if hashes is None or subject_hash in hashes]
 
 
 def other_regions(stores: Stores) -> dict[str, Bucket | errors.TieringError]:
-    """Return the lake bucket of each other region that has one, or the reason why it cannot be reached."""
+    """Map each other region to its S3 bucket of Parquet files, or to the error that occurred when connecting.
+
+    Regions without such a bucket are left out.
+    """
     regions: dict[str, Bucket | errors.TieringError] = {}
     for region, bucket in stores.open_regions().items():
         try:
@@ -66,9 +72,10 @@ def other_regions(stores: Stores) -> dict[str, Bucket | errors.TieringError]:
 def purge_regions(
     stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str], *, dry_run: bool = False
 ) -> PurgeResult:
-    """Delete the erased people's objects in every other region. Idempotent; a region that fails is listed as left.
+    """Delete the files that contain erased people from the S3 bucket of every other region.
 
-    A dry run only finds out which regions are reachable.
+    The function is idempotent. A region that fails is reported in the result's `left`. A dry run only checks which
+    regions are reachable.
     """
     result = PurgeResult()
     for region, bucket in other_regions(stores).items():
@@ -135,7 +142,7 @@ class _MirroredDataset:
         counts[self.region] = counts.get(self.region, 0) + len(keys_to_delete) - len(remaining_keys)
 
     def _people_in(self, key: str, registry: ErasureRegistry) -> set[str] | None:
-        """Return the keyed hashes of the erased people in an object; None if it is unreadable and may contain any."""
+        """Return the ID hashes of the erased people who have rows in a Parquet file, or None if it is unreadable."""
         try:
             names = erased_names_in(self.stores, self.bucket, self.columns, key, registry)
         except (errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException):
@@ -143,9 +150,9 @@ class _MirroredDataset:
         return {subject.first.subject_hash for subject, _ in names or ()}
 
     def _deletable_keys(self, people: Mapping[str, set[str] | None], local_keys: Collection[str]) -> list[str]:
-        """Return the keys of the mirrored objects that may be deleted, and record the rest as outstanding.
+        """Return the S3 keys of the mirrored files that may be deleted, and record why the other files must stay.
 
-        An object is kept if it is under legal hold or is the last copy of its unit.
+        A file must stay if it is under legal hold, or if it is the last copy of its time range.
         """
         name = self.dataset.name
         holds = read_holds(self.stores, self.dataset)

@@ -1,4 +1,4 @@
-"""The steps of `tiering erase`: the stores first, and then the clients' files on this host."""
+"""Carry out `tiering erase`: erase from the databases and S3, and then from the Python client's local files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def run_erasure_request(
     except_locked: bool,
     scan_rate: float,
 ) -> list[dict[str, Any]]:
-    """Erase people and return their certificates. Raises as `erase_people`."""
+    """Erase people from all storage, including the Python client's files on this host, and return the certificates.
+
+    The errors are the same as for `erase_people`.
+    """
     backup_days = backup_retention_days(Path(stores.policies.file))
     certificates = erase_people(
         stores, people, reason, actor, now, except_locked=except_locked, backup_days=backup_days, scan_rate=scan_rate

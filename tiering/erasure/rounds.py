@@ -1,7 +1,8 @@
-"""Find people's rows and their obstacles, and delete them tier by tier, in rounds.
+"""Find and delete the rows of the people being erased, and repeat until no erasable rows are left.
 
-Each round lists all tables and objects again, so a rerun completes a killed run, and rows that a concurrent move has
-relocated are found at their new place. Every location is recorded in the ledger before it is modified.
+Each pass (a round) lists all tables and files again. A rerun therefore completes a killed run, and rows that were moved
+meanwhile are found in their new location. Each location is recorded in Tiering's metadata database before it is
+modified.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class ErasurePlan:
 
     @property
     def erasable(self) -> list[PersonRows]:
-        """The rows to erase: everything found, except units that an obstacle blocks."""
+        """The person's rows that can be erased now, because no legal hold or S3 Object Lock protects them."""
         blocked_units = {(o.place, o.begin) for o in self.obstacles}
         places = []
         for rows in self.found:
@@ -60,7 +61,7 @@ class ErasurePlan:
         return places
 
     def blocked_units(self, dataset: Dataset) -> frozenset[datetime]:
-        """Return the starts of a dataset's units that an obstacle blocks."""
+        """Return the start times of the dataset's time ranges that a legal hold or S3 Object Lock protects."""
         return frozenset(o.begin for o in self.obstacles if o.dataset == dataset.name and o.begin is not None)
 
 
@@ -68,12 +69,15 @@ ErasurePlans = Mapping[DataSubject, ErasurePlan]
 
 
 def plan_erasure(stores: Stores, person: DataSubject) -> ErasurePlan:
-    """Find a person's rows in every store, and every obstacle. Read-only."""
+    """Find a person's rows in all storage, and the legal holds and locks that protect them. Nothing is changed."""
     return plan_erasures(stores, locate_people(stores, [person]))[person]
 
 
 def plan_erasures(stores: Stores, locator: RowLocator, skipped_keys: Collection[str] = ()) -> ErasurePlans:
-    """Like `plan_erasure` for several people, with one search. The lake objects `skipped_keys` are not read."""
+    """Find several people's rows in one search, along with the legal holds and locks that protect those rows.
+
+    The Parquet files in `skipped_keys` are not read.
+    """
     places = defaultdict(list)
     obstacles = defaultdict(list)
     read_lock_end = cache(lambda location: lake.object_lock_end(stores.objects, stores.key(location)))
@@ -107,12 +111,12 @@ def _find_in_dataset(
 
 
 def all_places(plans: ErasurePlans) -> list[PersonRows]:
-    """List the places of all people's rows."""
+    """Return the locations in which rows were found, for all people together."""
     return list(chain.from_iterable(plan.found for plan in plans.values()))
 
 
 def erasable_places(plans: ErasurePlans, column: SubjectColumn) -> list[PersonRows]:
-    """List everybody's erasable rows that were found by one column."""
+    """List the locations in which `column` matched rows that no legal hold or lock protects, for all people."""
     places = chain.from_iterable(plan.erasable for plan in plans.values())
     return [item for item in places if item.dataset == column.dataset.name and item.column == column.name]
 
@@ -120,7 +124,7 @@ def erasable_places(plans: ErasurePlans, column: SubjectColumn) -> list[PersonRo
 def _find_obstacles(
     dataset: Dataset, item: PersonRows, holds: DatasetHolds, grid: UnitGrid | None, lock: datetime | None
 ) -> list[ErasureObstacle]:
-    """List the legal holds and object locks that cover these rows, per unit."""
+    """List the legal holds and S3 object locks that protect these rows, separately for each time range."""
     obstacles = []
     for begin, count in item.counts.items():
         reason = find_hold_reason(holds, dataset, begin, None if item.store == "lake" else grid)
@@ -136,7 +140,10 @@ def _find_obstacles(
 
 
 def _policy_lock_end(dataset: Dataset, item: PersonRows, begin: datetime | None) -> datetime | None:
-    """Return when a locked dataset's object leaves retention, even if the bucket does not enforce a lock."""
+    """Return until when the policy's `lock` setting protects a Parquet file, or None if the setting does not apply.
+
+    The file is protected until its retention period ends, even if the bucket does not enforce a lock.
+    """
     if not dataset.lock or item.store != "lake" or begin is None or dataset.policy.retention is None:
         return None
     return due_time(unit_bounds(begin, dataset.unit)[1], dataset.policy.retention)
@@ -145,7 +152,7 @@ def _policy_lock_end(dataset: Dataset, item: PersonRows, begin: datetime | None)
 def times_after(
     stores: Stores, plans: ErasurePlans, locator: RowLocator, until: datetime
 ) -> dict[DataSubject, set[datetime]]:
-    """List the times of each person's rows that are dated after `until`."""
+    """Map each person to the timestamps of their rows that are dated after `until`."""
     times: dict[DataSubject, set[datetime]] = {person: set() for person in plans}
     for column in locator.survey.columns:
         dataset = column.dataset
@@ -172,9 +179,10 @@ def run_rounds(
     wait_seconds: float,
     skipped_keys: Collection[str] = (),
 ) -> ErasurePlans:
-    """Alternate between erasing and searching until nothing erasable is found, and return the last plans.
+    """Delete the people's rows and search again, until no erasable rows remain. Return the last search results.
 
-    A high-water mark is written before and after, so that a restore of any store to an earlier point is noticed.
+    The function gives up after `ROUNDS_MAX` passes. Before and after erasing, it advances a counter in every database
+    and bucket, so that Tiering notices a later restore to an earlier point.
     """
     advance_marks(stores)
     for _ in range(ROUNDS_MAX):
@@ -227,7 +235,10 @@ def _record_found_places(stores: Stores, erasure: RunningErasure, plan: ErasureP
 def _run_round(
     stores: Stores, plans: ErasurePlans, locator: RowLocator, erasures: RunningErasures, now: datetime, actor: str
 ) -> None:
-    """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
+    """Make one pass over all tiers, starting with the hot tier, and delete the people's rows that were found.
+
+    Rows that are moved meanwhile are found in a colder tier or in the next pass.
+    """
     # A lake place that is still FOUND may be from a run that was killed during its purge. No search finds its rows any
     # longer, but its manifests may remain.
     unpurged: dict[str, dict[DataSubject, RunningErasure]] = defaultdict(dict)
@@ -263,9 +274,9 @@ def _run_round(
 
 
 def _require_retired_sources(stores: Stores, dataset: Dataset) -> None:
-    """Raise CommitConflict if a committed move has not yet cleaned up its source.
+    """Raise CommitConflict if a move of this dataset has committed, but has not yet removed its source documents.
 
-    That cleanup needs the file that the erasure would destroy.
+    Removing them requires the file that the erasure would destroy.
     """
     for move in stores.ledger.moves(dataset.name, [State.COMMITTED]):
         if move.documents.has_unretired_source:
@@ -275,7 +286,7 @@ def _require_retired_sources(stores: Stores, dataset: Dataset) -> None:
 
 
 def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
-    """Mark each location as erased if nothing is left, or as kept, with the reason, if it was blocked."""
+    """Record for the certificate which locations were erased, and which were kept because of a hold or lock."""
     remaining_places = {item.place for item in plan.found}
     with stores.warm.transaction("conclude", "erasure") as connection:
         for place in erasure_ledger.list_places(stores.warm, erasure.erasure_id):

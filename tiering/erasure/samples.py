@@ -1,7 +1,7 @@
-"""Erase the samples of stored validation results, which quote rows.
+"""Erase the sample rows that are stored with the results of data quality checks.
 
-A sample need not include the subject column, and may outlive its row. So nothing is matched: every dataset that has a
-subject loses all its samples. The verdicts and counts stay.
+A sample may lack the column that identifies a person, and may outlive its row. An erasure therefore deletes all samples
+of every dataset that has such a column. The pass or fail results and the counts are kept.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ STORE = "results"
 
 
 def erase_samples(stores: Stores, erasures: Collection[RunningErasure]) -> None:
-    """Delete the samples, and record that for the certificates. Call it once the people's rows are gone."""
+    """Delete the sample rows stored by data quality checks, and record the deletion for the erasure certificates.
+
+    Call this after the people's rows have been deleted.
+    """
     earlier_counts = [_count_erased_results(stores, erasure) for erasure in erasures]
     with stores.warm.transaction("erase", validations.SAMPLES) as connection:
         count = validations.erase_samples(connection, [dataset.name for dataset in subject_datasets(stores)])
@@ -40,9 +43,10 @@ def _count_erased_results(stores: Stores, erasure: RunningErasure) -> int:
 
 
 def erase_restored_samples(stores: Stores, registry: ErasureRegistry, *, dry_run: bool) -> list[str]:
-    """Delete the samples from before the last erasure ended, which a restore or a failover has brought back.
+    """Delete the sample rows of data quality checks that a restore or a failover has brought back after an erasure.
 
-    They can be back without any row, for example if only the ledger's database was restored.
+    All samples from before the end of the last erasure are deleted. Samples can return even if no table row does, for
+    example if only Tiering's metadata database was restored.
     """
     ends = [row.closed_at for row in erasure_rows(stores.warm)]
 

@@ -1,7 +1,8 @@
-"""Find erased people without their names: read the subject values in every store and compare their keyed hashes.
+"""Find data of erased people that has come back, by hashing all stored user IDs and comparing the hashes.
 
-Only the subject and time columns are read. A lake object is read once: the ledger remembers those without an erased
-person. Redis has no times, so it carries a marker, and is searched only if it has not seen every erasure.
+Only the user ID and time columns are read. Tiering remembers which Parquet files contain no erased person, and does not
+read those files again. Redis stores a hash of the erasures applied to it, and is searched only if that hash is out of
+date.
 """
 
 from __future__ import annotations
@@ -34,18 +35,18 @@ from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket
 
 Recognized = set[tuple[ErasedSubject, TypedId]]
-"""Erased people, each with an ID whose hash has matched."""
+"""Previously erased people who were found again, each paired with the stored ID that matched their hash."""
 
 
 @dataclass
 class SubjectSearch:
-    """The result of a search. `repr` omits the names.
+    """The result of searching all storage for people who were erased earlier. `repr` omits their IDs.
 
     Attributes:
-        names: the erased people who may have rows again.
-        skipped: the keys of lake objects that contain none of them, or cannot be read.
-        clean: those of `skipped` that were read for the first time.
-        unread: those of `skipped` that cannot be read, or are too new to matter.
+        names: The erased people who may have rows again.
+        skipped: The S3 keys of the Parquet files that contain no erased person or were not read.
+        clean: The files in `skipped` that this search read and found free of erased people.
+        unread: The files in `skipped` that are unreadable, or too new to contain erased rows.
     """
 
     names: Recognized = field(default_factory=set, repr=False)
@@ -61,7 +62,7 @@ def subject_datasets(stores: Stores) -> list[Dataset]:
 
 
 def list_unsearched(survey: SubjectSurvey) -> list[OutstandingPlace]:
-    """List the datasets that cannot be searched in full."""
+    """List the datasets that an erasure cannot search completely, each with the reason and the remedy."""
     places = [
         OutstandingPlace("dataset", problem.dataset, problem.cause, f"that is resolved. {problem.remedy}")
         for problem in survey.problems
@@ -74,7 +75,7 @@ def list_unsearched(survey: SubjectSurvey) -> list[OutstandingPlace]:
 
 
 def search_digest(registry: ErasureRegistry, survey: SubjectSurvey) -> str:
-    """Hash the erased IDs and the subject columns that a search of the lake covers.
+    """Return a hash that identifies which erased people and which columns a search of the Parquet files covers.
 
     A file that was found free of erased people can be skipped only while this hash is unchanged.
     """
@@ -86,7 +87,7 @@ def search_digest(registry: ErasureRegistry, survey: SubjectSurvey) -> str:
 def search_stores(
     stores: Stores, survey: SubjectSurvey, registry: ErasureRegistry, erased_keys: Collection[str]
 ) -> SubjectSearch:
-    """Search every store. Read-only."""
+    """Search the databases, the Parquet files and Redis for people who were erased earlier. Nothing is changed."""
     result = search_lake(stores, survey, registry, erased_keys)
 
     def match(dataset: Dataset, subjects: Subjects) -> None:
@@ -113,9 +114,10 @@ def search_stores(
 def search_lake(
     stores: Stores, survey: SubjectSurvey, registry: ErasureRegistry, erased_keys: Collection[str]
 ) -> SubjectSearch:
-    """Search the lake objects that have not been checked yet, whether or not the ledger knows them. Read-only.
+    """Search the Parquet files that have not been checked yet for people who were erased earlier.
 
-    An object in deep archive is not read: it was checked when it was erased from, and a restore does not archive.
+    Files that Tiering has no record of are included, and nothing is changed. Files in deep archive are not read,
+    because the erasure itself checked them, and a restore never puts files there.
     """
     result = SubjectSearch(skipped=erasure_ledger.checked_keys(stores.warm, search_digest(registry, survey)))
     last_time = max(at for request in registry.requests for at in (request.until, *request.later))
@@ -156,7 +158,7 @@ def search_lake(
 def erased_names_in(
     stores: Stores, objects: Bucket, columns: Sequence[SubjectColumn], key: str, registry: ErasureRegistry
 ) -> Recognized | None:
-    """Return the erased people who may have rows in a lake object; None if the object is gone."""
+    """Return the erased people who may have rows in a Parquet file, or None if the file no longer exists."""
     try:
         with lake.open_object(stores, objects, key) as file:
             subjects = chain.from_iterable(erasure_lake.iter_subjects(file, column) for column in columns)
@@ -166,10 +168,10 @@ def erased_names_in(
 
 
 def _match_in_dataset(registry: ErasureRegistry, dataset: Dataset, subjects: Subjects) -> Recognized:
-    """Return the erased people among a dataset's subject values.
+    """Return the previously erased people among the user IDs that were read from a dataset.
 
-    An erasure's `until` is an instant, but its `later` times are on the dataset's wall clock. Each row's time is read
-    both ways, and the earlier reading is compared.
+    An erasure's `until` is an absolute time, but its `later` times are in the dataset's local time. Each row's
+    timestamp is therefore interpreted both ways, and the earlier result is used.
     """
     return _match_erased_names(registry, ((name, at and min(at, off_clock(dataset, at))) for name, at in subjects))
 

@@ -1,6 +1,7 @@
-"""Erase a person's rows from PostgreSQL: every table of a dataset, in any schema and any state of its unit.
+"""Erase a person's rows from all PostgreSQL tables of a dataset, including the tables of unfinished moves.
 
-warm_units.py changes the table of a warm unit. In other tables the rows are deleted, or the whole copy is dropped.
+Tables in the warm tier are handled by warm_units.py. In any other table, the rows are deleted, or the whole table is
+dropped if it is only a temporary or outdated copy.
 """
 
 from __future__ import annotations
@@ -47,10 +48,10 @@ from tiering.stores.postgres.hypertables.compressed_writes import recompress_aft
 
 
 class TableErasure:
-    """Erases from the hot and warm tables of a dataset."""
+    """Finds and erases people's rows in the PostgreSQL tables of a dataset."""
 
     def find(self, stores: Stores, column: SubjectColumn, locator: RowLocator) -> list[PersonRows]:
-        """Find the tables that contain the people's rows, and count them per unit."""
+        """Find the PostgreSQL tables that contain the people's rows, and count the rows per time range."""
         dataset = column.dataset
         grid = read_grid(stores, dataset)
 
@@ -69,10 +70,10 @@ class TableErasure:
         return places
 
     def require_no_conflict(self, stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
-        """Do nothing: unlike an upserted document, a late row always has the subject column."""
+        """Do nothing, because a table row, unlike a MongoDB document, always has the user ID column."""
 
     def visit_subjects(self, stores: Stores, column: SubjectColumn, visit: Callable[[Subjects], None]) -> None:
-        """Pass the subject values of a dataset's tables to `visit`, a block range at a time."""
+        """Read the user IDs in a dataset's tables, and pass them to the callback `visit`, one block range at a time."""
 
         def search_table(database: Postgres, table: PersonTable) -> None:
             scopes = [blocks.condition for blocks in table.heap.split()]
@@ -93,7 +94,7 @@ class TableErasure:
     def times_after(
         self, stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
     ) -> Iterator[tuple[DataSubject, datetime]]:
-        """Yield the times of the people's rows in these places that are dated after `until`."""
+        """Yield (person, timestamp) for the people's rows in the given tables that are dated after `until`."""
         table_names = {item.place for item in places}
 
         def read_times(database: Postgres, table: PersonTable) -> list[tuple[DataSubject, datetime]]:
@@ -115,10 +116,10 @@ class TableErasure:
         spared_ranges: SparedRanges,
         actor: str,
     ) -> None:
-        """Erase the people from the tables found, except in the spared time ranges.
+        """Delete the people's rows from the given tables, except in the time ranges `spared_ranges`.
 
         Raises:
-            LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller retries.
+            LeaseHeld, CommitConflict: The rows are being moved, or a table is in use. The caller should retry.
         """
         dataset = column.dataset
         grid = read_grid(stores, dataset)
@@ -152,7 +153,7 @@ class TableErasure:
 
 
 def list_databases(stores: Stores) -> list[tuple[str, Postgres]]:
-    """List the PostgreSQL databases; one that serves both tiers is listed once."""
+    """List the hot and warm PostgreSQL databases. A database that serves both tiers is listed once."""
     if stores.is_one_database:
         return [("warm", stores.warm)]
     return [("hot", stores.hot), ("warm", stores.warm)]
@@ -191,7 +192,7 @@ def read_keys(stores: Stores, column: SubjectColumn, key: SubjectColumn, locator
 
 
 def people_filter(stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> RowFilter:
-    """Return the filter with which a query fetches only the people's rows, and keeps their IDs out of its text."""
+    """Return a filter that restricts a query to the people's rows, without putting their IDs into the SQL text."""
     with stores.hot.transaction("describe", column.dataset.name, read_only=True) as connection:
         hot_tables = [table for table in _list_person_tables(stores, column, connection) if table.is_hot]
 
@@ -204,9 +205,10 @@ def people_filter(stores: Stores, column: SubjectColumn, people: Sequence[DataSu
 
 
 def refresh_statistics(stores: Stores, locator: RowLocator, places: Sequence[str]) -> None:
-    """Vacuum the tables that lost rows, and refresh the planner statistics that contain the people's names.
+    """Vacuum the tables that rows were erased from, and refresh planner statistics that contain the people's IDs.
 
-    This runs last and relies only on the ledger and the statistics, so it also covers the work of a killed run.
+    This step runs last. It relies only on Tiering's metadata and on the statistics, so it also cleans up after a killed
+    run.
     """
     datasets = stores.policies.datasets
     subjects = locator.survey.subjects.values()
@@ -229,10 +231,11 @@ def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[date
 def _split_hypertable(
     stores: Stores, dataset: Dataset, begins: Sequence[datetime | None], grid: UnitGrid
 ) -> list[tuple[sql.Composable, bool]]:
-    """Split a delete from a hypertable by unit. Return (SQL condition, whether the unit has moved) pairs.
+    """Split a delete from a TimescaleDB hypertable into one SQL condition per time range.
 
-    One transaction for all could decompress the whole table. It would also invalidate continuous aggregates from its
-    first row to its last, across the units that have moved.
+    Return (condition, whether the time range has been moved) pairs. A single transaction could decompress the whole
+    table. It would also invalidate continuous aggregates from the first deleted row to the last, including time ranges
+    that have been moved.
     """
     moved_begins = {record.unit.begin for record in stores.ledger.units(dataset.name)}
     pieces: list[tuple[sql.Composable, bool]] = []
@@ -255,9 +258,9 @@ def _delete_rows(
     erasures: RunningErasures,
     spared_ranges: SparedRanges,
 ) -> int:
-    """Delete the people's rows from a table, and count them.
+    """Delete the people's rows from a table, and return the number of deleted rows.
 
-    The ledger's transaction encloses the table's and commits last, so it never records a deletion that did not commit.
+    The transaction that records the deletion commits last, so it never records a deletion that did not commit.
     """
     people = list(erasures)
     removed_counts: Counter[DataSubject] = Counter()
@@ -305,7 +308,10 @@ def _drop_table_copy(
     grid: UnitGrid,
     erasures: RunningErasures,
 ) -> None:
-    """Drop an unfinished copy, which its move recreates, or a superseded compressed one, which only an undo needs."""
+    """Drop a whole table that contains the people's rows, because the table is only a dispensable copy.
+
+    The table is either an unfinished copy that its move will recreate, or an old compressed copy kept only for undo.
+    """
     with (
         stores.warm.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger,
         database.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,

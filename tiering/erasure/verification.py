@@ -1,11 +1,11 @@
-"""Verify an erasure by scanning every object version, text column, document and Redis key for the people's names.
+"""Verify an erasure by scanning every S3 object version, text column, document and Redis key for people's IDs.
 
-The name matches as a word in text, and as a whole value in a lake file's subject; see `DataSubject.is_mentioned_in`.
-Short names occur by chance in raw bytes, so they are searched for only in decoded data. UUIDs and ObjectIds are also
-searched for as bytes. Afterwards, each subject is queried as a user would (witness.py).
+An ID matches as a whole word in text, and as a whole value in a Parquet file's user ID column. Short IDs occur by
+chance in raw bytes, so they are searched for only in decoded data. UUIDs and ObjectIds are also searched for in binary
+form. Afterwards, witness.py runs an ordinary query for each person as a cross-check.
 
-The stores are read in the order in which rows move. During an erasure, the ledger records each piece without a trace
-(a block range, a large collection or a lake file), and a rerun skips it. A piece with a trace is read again.
+The tiers are read in the order in which rows move. During an erasure, Tiering records each block range, large
+collection and Parquet file that had no match, so that a rerun can skip it.
 """
 
 from __future__ import annotations
@@ -78,10 +78,10 @@ class SubjectMention:
 
 @dataclass(frozen=True, slots=True)
 class ErasureProof:
-    """How much was scanned, and every location that mentions the person. A complete erasure has no hits.
+    """The result of scanning all storage for a person's ID: how much was scanned, and where the ID was found.
 
-    `limits` has a sentence for each thing that the scan could not check. `queried` names the datasets that answered
-    a query for the person. An erasure with `unsearched` datasets is not complete.
+    An erasure is complete only if `hits` and `unsearched` are both empty. `limits` describes what the scan could not
+    check. `queried` names the datasets that were also checked with an ordinary query.
     """
 
     objects: int
@@ -96,7 +96,7 @@ class ErasureProof:
 
     @classmethod
     def from_search(cls, places: Iterable[PersonRows], limits: Iterable[str]) -> ErasureProof:
-        """Build the verification result of a reapplied erasure from its search of the subject columns.
+        """Build the verification result for an erasure that was repeated, from a search of only the user ID columns.
 
         A full scan is not used, because it would also find rows that the person added after the erasure.
         """
@@ -115,23 +115,28 @@ def list_kept_copies(stores: Stores, locator: RowLocator) -> list[str]:
 
 
 def verify_erasure(stores: Stores, person: DataSubject) -> ErasureProof:
-    """Scan every store and the other regions' lake buckets for a person. Read-only."""
+    """Scan all databases and buckets, including other regions' buckets, for a person's ID. Nothing is changed."""
     return verify_erasures(stores, [person])[person]
 
 
 def verify_erasures(
     stores: Stores, people: Sequence[DataSubject], scan_rate: float = SCAN_MEGABYTES_PER_SECOND
 ) -> dict[DataSubject, ErasureProof]:
-    """Like `verify_erasure` for distinct people. A dataset that would refuse an erasure is listed as unsearched."""
+    """Scan all databases and buckets for the IDs of several distinct people, and return a result per person.
+
+    A dataset that cannot be searched is listed in the result's `unsearched`, and does not raise an error.
+    """
     return TraceSearch(stores, resolve_people(stores, survey_subjects(stores), people, scan_rate)).run()
 
 
 class TraceSearch:
-    """One scan of every store for some people. Without `erasures`, it is read-only and cannot resume.
+    """A scan of all databases and buckets for the IDs of given people, which verifies their erasure.
+
+    If `erasures` is given, the scan records its progress and can resume. Otherwise it writes nothing.
 
     Attributes:
-        subject_tables: each person and table with a trace in the subject column.
-        queried_datasets: each person and dataset of which a query has returned rows.
+        subject_tables: The (person, table) pairs for which the scan found the ID in the table's user ID column.
+        queried_datasets: The (person, dataset) pairs for which an ordinary query still returned rows.
     """
 
     def __init__(self, stores: Stores, locator: RowLocator, erasures: Collection[RunningErasure] = ()) -> None:
@@ -157,7 +162,7 @@ class TraceSearch:
         self._clean_pieces = erasure_ledger.list_scanned_pieces(stores.warm) if erasures else set()
 
     def run(self, skipped_regions: Collection[str] = ()) -> dict[DataSubject, ErasureProof]:
-        """Scan, and return the proof of each person."""
+        """Scan all databases and buckets, and return for each person what was scanned and where their ID was found."""
         table_count = sum(self._scan_database(database) for _, database in list_databases(self._stores))
         collection_count = 0
         for side, documents in list_servers(self._stores):
@@ -175,7 +180,7 @@ class TraceSearch:
         return {person: replace(proof, hits=tuple(hits)) for person, hits in self._hits.items()}
 
     def _search_copied_documents(self) -> None:
-        """Search the documents of TradingAgents-CN, of which the scans of the stores cannot read the encrypted ones."""
+        """Search the documents copied from TradingAgents-CN, including encrypted ones that other scans cannot read."""
         by_name = {person.name: person for person in self._finder.people}
         counts, problem = load_platform().search_documents(self._stores, by_name, self._finder.find_names)
         for (name, namespace), count in sorted(counts.items()):
@@ -186,7 +191,7 @@ class TraceSearch:
             self._unsearched.append(OutstandingPlace("dataset", ORIGINALS, problem, UNTIL_REPEATED))
 
     def _query_datasets(self) -> tuple[str, ...]:
-        """Query each subject column for the people, and return the names of the datasets whose query succeeded."""
+        """Query each dataset for the people's rows, record any matches, and return the queried datasets' names."""
         names = {name for name, _ in self._clean_queries}
         people = self._finder.people
         for column in self._survey.columns:
@@ -312,7 +317,10 @@ class TraceSearch:
             self._record_clean(piece_hash)
 
     def _scan_buckets(self, skipped_regions: Collection[str]) -> int:
-        """Scan this region's lake bucket, and in the others every object version that is not a copy of one here."""
+        """Search every object version in the buckets of Parquet files, and return the number of versions scanned.
+
+        In other regions, versions that are copies of an already scanned local object are skipped.
+        """
         versions = list(self._stores.objects.versions())
         count = self._scan_objects("", self._stores.objects, versions)
         scanned_keys = {(version.key, version.size, version.etag) for version in versions}
@@ -369,7 +377,10 @@ class TraceSearch:
         return bucket.location(version.key) + ("" if version.is_latest else f" version {version.version_id}")
 
     def _scan_object(self, bucket: Bucket, version: ObjectVersion) -> list[tuple[DataSubject, str]] | None:
-        """Describe each trace in an object; None if it is in deep archive and belongs to no dataset with a subject."""
+        """Download one version of an S3 object, and return (person, description) for each match of a person's ID.
+
+        Return None if the object is in deep archive and belongs to no dataset that has a user ID column.
+        """
         piece_hash = self._hash_piece(bucket.bucket, version.key, version.version_id, version.etag)
         if piece_hash in self._clean_pieces:
             return []
@@ -399,7 +410,7 @@ class TraceSearch:
 
 
 def _is_repaired(bucket: Bucket, damaged: ObjectVersion) -> bool:
-    """Return whether a damaged version of a lake file has been replaced.
+    """Return whether a damaged version of a Parquet file on S3 has been replaced by a newer version.
 
     The key contains the file's hash, so the current version has the same rows and is scanned instead.
     """

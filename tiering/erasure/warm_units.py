@@ -1,7 +1,8 @@
-"""Erase people's rows from the table of a warm unit.
+"""Erase people's rows from a warm-tier table, which holds the moved rows of one time range (a unit).
 
-A small unit is rebuilt without them, verified by fingerprint and swapped in. A large one would take too long and write
-too much WAL, so its rows are deleted in place, in short transactions that each leave the ledger's count correct.
+A small table is rebuilt without those rows, verified by checksum, and swapped in. Rebuilding a large table would take
+too long and write too much WAL, so its rows are deleted in place. The deletion uses short transactions, each of which
+also updates Tiering's recorded row count.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def erase_from_unit(
     erasures: RunningErasures,
     actor: str,
 ) -> None:
-    """Erase some of the locator's people from a warm unit. A unit that loses all its rows is removed."""
+    """Erase the people in `erasures` from the warm table of one time range. If no rows remain, drop the table."""
     if table.has_positions and (table.heap.is_large or record.row_count > REBUILT_ROWS_MAX):
         _erase_in_place(stores, dataset, record, table, locator.list_scopes(stores.warm, table), erasures, actor)
 
@@ -65,9 +66,10 @@ def erase_from_unit(
 
 
 def _take_unit(stores: Stores, connection: Connection, dataset: Dataset, record: UnitRecord) -> bool:
-    """Lock a unit's table and reset its move.
+    """Lock the warm table of a time range for an erasure, and reset any unfinished move of that range.
 
-    Return False if another run has changed the unit meanwhile. The next round finds the rows in their new place.
+    Return False if another process has changed the time range meanwhile. The erasure's next pass then finds the rows in
+    their new location.
     """
     unit = record.unit
     partitions.lock_table(connection, record.location, "ACCESS EXCLUSIVE")
@@ -121,7 +123,10 @@ def _erase_in_place(
 def _erase_from_segments(
     connection: Connection, dataset: Dataset, table: PersonTable, people: Sequence[DataSubject], scope: sql.Composable
 ) -> Counter[DataSubject]:
-    """Rewrite the people's segments in a scope, and verify that exactly the other rows are left in them."""
+    """Remove the people's rows from the compressed segments within `scope`, and return the count per person.
+
+    A checksum verifies that exactly the other rows remain in those segments.
+    """
     columns = warm_columns(connection, dataset.name)
     segments = Segments(table.name, dataset, columns)
     condition = erasure_condition(dataset, table, people)
@@ -150,7 +155,7 @@ def _remove_unit(
 def _rebuild_warm_unit(
     stores: Stores, dataset: Dataset, record: UnitRecord, table: PersonTable, erasures: RunningErasures, actor: str
 ) -> None:
-    """Rebuild a warm unit without the people, verify it, swap it in and drop the old table, in one transaction."""
+    """Replace the warm table of one time range with a verified copy that lacks the people's rows, atomically."""
     warm = stores.warm_tables
     unit = record.unit
     with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -240,5 +245,5 @@ def _filtered_relation(rows: sql.Composable, condition: sql.Composable) -> sql.C
 
 
 def _fingerprint_digest(fingerprint: Fingerprint) -> str:
-    """Hash a fingerprint for the certificate."""
+    """Return the SHA-256 hash of a table's row count and column checksums, to show in the erasure certificate."""
     return hashlib.sha256(json.dumps(fingerprint_to_json(fingerprint)).encode()).hexdigest()

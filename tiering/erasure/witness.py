@@ -1,7 +1,8 @@
 """Cross-check an erasure by counting the people's rows that `tiering query` still returns.
 
-The deletion lists tables and objects by their names, and compares canonical texts. A query follows the ledger, reads
-files with DuckDB, and lets PostgreSQL compare in the column's type. A mistake in one route does not hide in the other.
+The check is independent of the deletion, so that one bug is unlikely to affect both. The deletion finds tables and
+files by name, and compares IDs as text. A query finds them through Tiering's metadata, reads files with DuckDB, and
+lets PostgreSQL compare IDs in the column's own type.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tiering.stores.bson.text import parse_json
 from tiering.stores.opening import Stores
 
 _ONE_SPELLING = (IdType.TEXT, IdType.INTEGER, IdType.UUID, IdType.BYTES)
-"""Types whose values a query returns as their canonical text."""
+"""The ID types for which a query returns each value in exactly one spelling, its normalized text."""
 
 
 @dataclass
@@ -36,7 +37,10 @@ class QueriedRows:
 
 
 def query_people(stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> QueriedRows:
-    """Query one column in all tiers. Raises as `tiering.query.api.query`."""
+    """Count the rows that a query of all tiers still finds for each person in `column`.
+
+    The errors are the same as for `tiering.query.api.query`.
+    """
     result = QueriedRows()
     row_filter = None
     texts = None

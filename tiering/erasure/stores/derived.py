@@ -1,7 +1,7 @@
-"""Find the materialized views and continuous aggregates that PostgreSQL derives from datasets, at any depth.
+"""Find the materialized views and TimescaleDB continuous aggregates that are built on tiered tables.
 
-They are searched and named, but never changed. A refresh would lose the history of rows that have moved, and the
-catalog does not say which of their rows stem from one person.
+An erasure searches these views and reports them, but never changes them. A refresh would lose the results for rows that
+have been moved, and PostgreSQL does not record which of a view's rows come from one person.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Search a downloaded object for names: its raw bytes, and its content if it is Parquet, Avro or gzip."""
+"""Search a file downloaded from S3 for the IDs of erased people, to verify an erasure.
+
+The raw bytes are always searched. Parquet, Avro and gzip files are also decoded and searched.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +31,16 @@ _SYNC_BYTES = 16
 # Source: https://parquet.apache.org/docs/file-format/data-pages/encodings/
 _DICTIONARY_ENCODINGS = (2, 8)
 _CONTIGUOUS_ENCODINGS = (0, 6)
-"""PLAIN and DELTA_LENGTH_BYTE_ARRAY store each value's bytes unchanged."""
+"""The Parquet encodings that store each value's bytes unchanged: PLAIN and DELTA_LENGTH_BYTE_ARRAY."""
 
 Traces = Iterator[tuple[DataSubject, str]]
 
 
 def find_traces(file: IO[bytes], subjects: Sequence[SubjectColumn], finder: MentionFinder) -> Traces:
-    """Describe each person's traces in a file that is not empty. A damaged file counts as a trace of everybody."""
+    """Search a non-empty file for the people's IDs, and yield (person, description of the match) pairs.
+
+    A damaged file is reported as a match for every person.
+    """
     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         people = finder.find_people(data, skips_short=True)
         yield from ((person, "raw bytes") for person in people)
@@ -57,7 +63,10 @@ def find_traces(file: IO[bytes], subjects: Sequence[SubjectColumn], finder: Ment
 
 
 def _parquet_traces(file: IO[bytes], subjects: Sequence[SubjectColumn], finder: MentionFinder) -> Traces:
-    """Count exact matches in the subject column, and word matches in other text and in the statistics."""
+    """Search a Parquet file for the people's IDs, and yield (person, description of the match) pairs.
+
+    The user ID column must match exactly. In other text columns and in statistics, an ID matches as a whole word.
+    """
     counts: Counter[tuple[DataSubject, str]] = Counter()
     with pq.ParquetFile(file, pre_buffer=False) as parquet:
         schema = parquet.schema_arrow
@@ -117,7 +126,10 @@ def _gzip_traces(data: mmap.mmap, finder: MentionFinder) -> Traces:
 
 
 def _avro_traces(data: mmap.mmap, finder: MentionFinder) -> Traces:
-    """Search an Avro file's blocks. A short name must be a whole value, so it follows its zigzag-encoded length."""
+    """Search the blocks of an Avro file for the people's IDs.
+
+    A short ID counts only as a whole value, which is recognized by the encoded length that precedes it.
+    """
     short_forms = [form for form in finder.forms if len(form) <= SHORT_NAME_BYTES_MAX]
     people: set[DataSubject] = set()
     for block in map(finder.fold_case, _avro_blocks(data)):

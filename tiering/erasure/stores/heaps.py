@@ -1,7 +1,8 @@
-"""Scan a live PostgreSQL table for an erasure, one range of blocks per transaction.
+"""Scan a PostgreSQL table for an erasure while the table is in use, one range of blocks per transaction.
 
-Unlike `stores/postgres/pieces.py`, this allows writes, reads no row to choose the ranges, and gives a growing table the
-same ranges again, so that a scan can resume. A row that is not written meanwhile keeps its position, and is read once.
+Unlike `stores/postgres/pieces.py`, this module allows concurrent writes and reads no rows to choose the ranges. A table
+that has grown is usually split into the same ranges again, so a scan can resume. A row that is not modified during the
+scan is read exactly once.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class TableReplaced(errors.CommitConflict):
 
 @dataclass(frozen=True, slots=True)
 class BlockRange:
-    """Some blocks of a table. The last range has no `end`, and includes those that have been added."""
+    """A range of disk blocks in a PostgreSQL table. If `end` is None, the range extends to the end of the table."""
 
     begin: int
     end: int | None
@@ -48,7 +49,7 @@ class BlockRange:
 
     @property
     def condition(self) -> sql.Composable:
-        """The condition on `ctid`."""
+        """A SQL condition on `ctid` that selects the rows in this range of blocks."""
         lower_bound = sql.SQL("ctid >= {}").format(sql.Literal(f"({self.begin},0)"))
         if self.end is None:
             return lower_bound if self.begin else ALL_ROWS
@@ -57,14 +58,14 @@ class BlockRange:
 
 @dataclass(frozen=True, slots=True)
 class Heap:
-    """The storage of a table.
+    """The physical properties of a PostgreSQL table that are needed to scan it in ranges of blocks.
 
     Attributes:
-        name: `schema.table`.
-        file_id: changes when a rewrite, such as VACUUM FULL, gives the rows new positions.
-        size_bytes: with TOAST, without indexes.
-        is_sealed: it has the trigger that blocks writes.
-        is_chunk: it may belong to a hypertable, whose compressed rows have no `ctid`.
+        name: The table's name, as `schema.table`.
+        file_id: An ID that changes when a rewrite, such as VACUUM FULL, gives the rows new positions.
+        size_bytes: The table's size, including TOAST data and excluding indexes.
+        is_sealed: Whether Tiering has made the table read-only with a trigger.
+        is_chunk: Whether the table may be a TimescaleDB chunk, whose compressed rows have no `ctid`.
     """
 
     name: str
@@ -78,11 +79,14 @@ class Heap:
 
     @property
     def is_large(self) -> bool:
-        """Whether it is too large for one statement."""
+        """Whether the table is too large to be scanned in a single statement."""
         return self.size_bytes > self.piece_bytes
 
     def split(self) -> list[BlockRange]:
-        """Split the table into ranges. Their length is a power of two, which growth rarely changes."""
+        """Split the table into ranges of blocks that can be scanned one at a time.
+
+        The length of a range is a power of two, so the boundaries rarely change when the table grows.
+        """
         if not self.block_count and not self.is_chunk:
             return []
         if self.is_chunk or not self.is_large:
@@ -104,7 +108,7 @@ Result = TypeVar("Result")
 
 
 def describe_heap(connection: Connection, table: str) -> Heap | None:
-    """Describe `schema.table`; None if it does not exist."""
+    """Read the size and other physical properties of `schema.table`, or return None if the table does not exist."""
     statement = f"""SELECT {HEAP_COLUMNS} FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                     WHERE c.oid = to_regclass(%s)"""
     fields = fetch_one(connection, statement, (regclass(table),))
@@ -128,7 +132,11 @@ def pin_heap(connection: Connection, heap: Heap) -> None:
 
 @contextmanager
 def read_heap(database: Postgres, heap: Heap) -> Iterator[Connection]:
-    """Open a read-only transaction for one piece of a table; see `pin_heap`."""
+    """Open a read-only transaction during which the given table cannot be dropped or rewritten.
+
+    Raises:
+        TableReplaced: The table was renamed, dropped or rewritten since it was listed.
+    """
     with database.snapshot("search", heap.name) as connection:
         pin_heap(connection, heap)
         yield connection

@@ -1,7 +1,7 @@
-"""Find people's rows in Parquet files, by the subject column.
+"""Find the rows in Parquet files that belong to given people, using the column that identifies a person.
 
-A file has the column names of its time, so columns are found by their field ids. A document's subject is read from the
-document itself wherever its typed column is missing or null.
+Columns may have been renamed since a file was written, so they are looked up by field ID. If that column is missing or
+null for a MongoDB document, the person's ID is read from the raw document instead.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _TIME = pa.timestamp("us", "UTC")
 
 
 def columns_of(file: IO[bytes]) -> tuple[Column, ...]:
-    """Read the column names and types that a lake file was written with, and rewind it."""
+    """Read the column names and types of a Parquet file, and then seek back to the start of the file."""
     with pq.ParquetFile(file, pre_buffer=False) as parquet:
         schema = parquet.schema_arrow
     file.seek(0)
@@ -86,7 +86,7 @@ def _field_id(field: pa.Field) -> int:
 
 
 class SubjectMatcher:
-    """Recognizes the rows of some people in one dataset's lake files. Thread-safe."""
+    """Finds the rows that belong to given people in one dataset's Parquet files. It is thread-safe."""
 
     def __init__(self, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
         self.column = column
@@ -104,7 +104,10 @@ class SubjectMatcher:
             self._sorted_values[str] = sorted(numbers)
 
     def mask(self, batch: pa.RecordBatch, present_names: Mapping[str, str] | None = None) -> pa.Array:
-        """Return a mask of the rows that are to be erased. A batch of an older file needs `present_names`."""
+        """Return a boolean array that is true for each row of the batch that must be erased.
+
+        If columns were renamed after the file was written, `present_names` must map the old names to the current names.
+        """
         if present_names:
             batch = _rename_columns(batch, present_names)
         mask = np.zeros(batch.num_rows, np.bool_)
@@ -112,7 +115,11 @@ class SubjectMatcher:
         return pa.array(mask)
 
     def count_rows(self, file: IO[bytes]) -> Counter[DataSubject]:
-        """Count each person's rows that are to be erased. Raises CorruptCopy."""
+        """Count how many rows in a Parquet file must be erased for each person.
+
+        Raises:
+            CorruptCopy: The file is damaged.
+        """
         counts: Counter[DataSubject] = Counter()
         times = [self.column.dataset.time_column] if self._people[0].until else []
         for batch in _read_subject_columns(file, self.column, times, self._may_match):
@@ -120,7 +127,7 @@ class SubjectMatcher:
         return counts
 
     def times_after(self, file: IO[bytes], until: datetime) -> Iterator[tuple[DataSubject, datetime]]:
-        """Yield the times of each person's rows that are dated after `until`."""
+        """Yield (person, timestamp) for the people's rows in a Parquet file that are dated after `until`."""
         dataset = self.column.dataset
         for batch in _read_subject_columns(file, self.column, [dataset.time_column], self._may_match):
             for _, person, at in self._find_dated(batch):
@@ -189,7 +196,7 @@ def has_only_nulls(chunk: pq.ColumnChunkMetaData) -> bool:
 
 
 def iter_subjects(file: IO[bytes], column: SubjectColumn) -> Iterator[tuple[TypedId, datetime | None]]:
-    """Yield each subject value with the earliest time of its rows. A value may occur more than once."""
+    """Yield each user ID in a Parquet file with the earliest timestamp of its rows. An ID may be yielded repeatedly."""
     for batch in _read_subject_columns(file, column, [column.dataset.time_column]):
         times = pc.fill_null(_row_times(batch, column.dataset), pa.scalar(_FIRST, _TIME))
         values = _typed_subjects(batch, column)
@@ -208,10 +215,12 @@ def _read_subject_columns(
     other_names: Sequence[str],
     may_match: Callable[[pq.ColumnChunkMetaData], bool] = lambda _: True,
 ) -> Iterator[pa.RecordBatch]:
-    """Read the subject and some other columns of the row groups that may match, under their present names.
+    """Read the user ID column and the columns `other_names` from a Parquet file, under their current names.
+
+    Row groups that `may_match` rules out are skipped.
 
     Raises:
-        CorruptCopy: the file cannot be decoded, or a page does not match its checksum.
+        CorruptCopy: The file cannot be decoded, or a page does not match its checksum.
     """
     try:
         with open_parquet(file) as parquet:
@@ -231,7 +240,7 @@ def _read_subject_columns(
 
 
 def _rename_columns(batch: pa.RecordBatch, present_names: Mapping[str, str]) -> pa.RecordBatch:
-    """Give the columns their present names, also in the keys of `_exact`."""
+    """Rename a batch's columns to their current names, including the names inside the JSON column `_exact`."""
     names = [present_names.get(name, name) for name in batch.schema.names]
     if names == batch.schema.names:
         return batch
@@ -247,7 +256,7 @@ def _rename_columns(batch: pa.RecordBatch, present_names: Mapping[str, str]) -> 
 
 
 def _row_times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
-    """Return the rows' times in UTC; null for a row without a time within the calendar."""
+    """Return each row's timestamp in UTC, or null if the timestamp is missing or outside the supported years."""
     if dataset.time_column not in batch.schema.names:
         return pa.nulls(batch.num_rows, _TIME)
     times = time_axis(dataset).arrow_times(batch.column(dataset.time_column))
@@ -262,13 +271,16 @@ def column_chunks(parquet: pq.ParquetFile, number: int) -> dict[str, pq.ColumnCh
 
 
 def plain_values(batch: pa.RecordBatch, name: str) -> pa.Array:
-    """Return a column without a dictionary or an extension type."""
+    """Return a column of the batch as a plain Arrow array, without dictionary encoding or an extension type."""
     values = decode_dictionary(batch.column(name))
     return values.storage if isinstance(values, pa.ExtensionArray) else values
 
 
 def _typed_spaces(column: SubjectColumn) -> tuple[str, ...]:
-    """Return the kinds of ID that the subject's Parquet column holds; empty if it cannot distinguish the IDs."""
+    """Return the kinds of ID, such as text or UUID, that the user ID column can hold in a Parquet file.
+
+    The result is empty if the column's type is unsuitable for telling IDs apart.
+    """
     if column.dataset.form is not Form.DOCUMENTS:
         return (column.space,)
     spaces: dict[Kind, tuple[str, ...]] = {
@@ -286,7 +298,10 @@ def _typed_subjects(batch: pa.RecordBatch, column: SubjectColumn) -> pa.Array:
 
 
 def _canonical_texts(values: pa.Array, id_type: IdType) -> pa.Array:
-    """Return the canonical text of each value. The lake has PostgreSQL's text for domains and other types."""
+    """Convert the IDs from a Parquet column to normalized text, so that they can be compared with a person's ID.
+
+    Domains and other special types are already stored in PostgreSQL's text format.
+    """
     if id_type is IdType.PADDED:
         return pc.utf8_rtrim(values.cast(pa.string()), " ")
     if pa.types.is_integer(values.type) or (pa.types.is_string(values.type) and id_type is not IdType.NUMERIC):
@@ -304,7 +319,10 @@ def _canonical_texts(values: pa.Array, id_type: IdType) -> pa.Array:
 
 
 def _may_have_untyped_subject(column: SubjectColumn, chunks: Mapping[str, pq.ColumnChunkMetaData]) -> bool:
-    """Return whether a row group may store a person's ID only in the raw document or the `_exact` column."""
+    """Return whether a Parquet row group may have user IDs that are missing from the user ID column.
+
+    Such IDs are stored only in the raw MongoDB document, or in the fallback column `_exact`.
+    """
     is_document = column.dataset.form is Form.DOCUMENTS
     if column.name not in chunks or not _typed_spaces(column):
         return is_document
@@ -317,7 +335,10 @@ def _may_have_untyped_subject(column: SubjectColumn, chunks: Mapping[str, pq.Col
 
 
 def _untyped_subjects(batch: pa.RecordBatch, column: SubjectColumn, typed: pa.Array) -> Iterator[tuple[int, TypedId]]:
-    """Yield (row index, ID) for rows whose subject column is null, reading the raw document or `_exact`."""
+    """Yield (row index, user ID) for the rows in which the user ID column is null.
+
+    The ID is read from the raw MongoDB document, or from the fallback column `_exact`.
+    """
     source = RAW_COLUMN if column.dataset.form is Form.DOCUMENTS else EXACT_COLUMN
     if not typed.null_count or source not in batch.schema.names:
         return

@@ -19,7 +19,7 @@ from tiering.erasure.plan import SHORT_NAME_BYTES_MAX, DataSubject
 from tiering.erasure.stores.name_kernel import NameIndex
 
 WINDOW_BYTES = 1 << 20
-"""The bytes searched at a time. This limits the list of matches and the resident part of a mapped file."""
+"""The number of bytes that are searched at a time, which limits the memory used for matches and mapped files."""
 
 _IS_WORD_BYTE = np.isin(np.arange(256), list(f"{string.ascii_letters}{string.digits}_".encode()))
 _QUOTE = ord('"')
@@ -39,11 +39,12 @@ class MatchRule(Enum):
 
 
 class MentionFinder:
-    """Finds the text and binary forms of some people's names. Thread-safe.
+    """Searches data for the IDs of several people, in both text and binary form. It is thread-safe.
 
     Attributes:
-        forms: each form → the people who have it. They are in lower case if it `ignores_case`, as it does of ASCII.
-        binary_forms: the forms that count as a match wherever they occur.
+        forms: Maps each byte string to search for to the people whom it identifies. ASCII letters are in lower case if
+            the search ignores case.
+        binary_forms: The binary encodings of the IDs, which count as a match whatever surrounds them.
     """
 
     def __init__(self, people: Sequence[DataSubject]) -> None:
@@ -67,7 +68,7 @@ class MentionFinder:
         return bytes(data).lower() if self.ignores_case else data
 
     def has_any_name(self, data: bytes | pa.Buffer) -> bool:
-        """Return whether a name occurs at all, whatever surrounds it."""
+        """Return whether any of the people's IDs occurs in the data, even as part of a longer word."""
         return any(self._find_occurrences(data))
 
     def find_people(self, value: bytes | mmap.mmap, *, skips_short: bool = False) -> set[DataSubject]:
@@ -83,11 +84,11 @@ class MentionFinder:
         return people
 
     def find_names(self, value: bytes) -> set[str]:
-        """Like `find_people`, but return the people's IDs."""
+        """Return the IDs of the people who are mentioned in a value."""
         return {person.name for person in self.find_people(value)}
 
     def count_values(self, column: pa.Array, rule: MatchRule = MatchRule.WORD) -> Counter[DataSubject]:
-        """Count the values of a string or binary array that mention each person."""
+        """Count, for each person, how many values of an Arrow string or binary array contain that person's ID."""
         if column.null_count == len(column):
             return Counter()
         _, offset_buffer, data = column.buffers()
@@ -103,9 +104,10 @@ class MentionFinder:
     def _find_mentions(
         self, data: bytes | mmap.mmap | pa.Buffer, offsets: Numbers, rule: MatchRule
     ) -> Iterator[tuple[Numbers, Numbers]]:
-        """Yield matches as two parallel arrays: the indexes of the values, and the indexes into `forms`.
+        """Search concatenated values for the people's IDs, and yield the matches that satisfy `rule`.
 
-        `offsets` are the boundaries of the values within `data`.
+        `offsets` are the boundaries of the values within `data`. Matches come as pairs of parallel arrays: the indexes
+        of the values, and the indexes of the matching IDs in `forms`.
         """
         for starts, numbers in self._find_occurrences(data):
             ends = starts + self._lengths[numbers]
@@ -123,9 +125,10 @@ class MentionFinder:
             yield rows[is_mention], numbers[is_mention]
 
     def _find_occurrences(self, data: bytes | mmap.mmap | pa.Buffer) -> Iterator[tuple[Numbers, Numbers]]:
-        """Yield occurrences as two parallel arrays: the byte offsets, and the indexes into `forms`.
+        """Find every occurrence of the people's IDs in the data, whatever surrounds it.
 
-        An occurrence near the end of a search window can be yielded twice.
+        Results come as pairs of parallel arrays: the byte offsets, and the indexes of the IDs in `forms`. The data is
+        searched in overlapping windows, so an occurrence can be yielded twice.
         """
         for begin in range(0, len(data), WINDOW_BYTES):
             window = data[begin : begin + WINDOW_BYTES + self._overlap_bytes]

@@ -1,4 +1,7 @@
-"""Find, delete and search for a person's documents in MongoDB. Deletion matches only the declared subject field."""
+"""Find and delete a person's documents in MongoDB, for an erasure.
+
+Documents are deleted only if they match in the field that the policy declares as identifying a person (`subject`).
+"""
 
 from __future__ import annotations
 
@@ -45,9 +48,9 @@ def _time_values(
 def iter_subjects(
     documents: MongoDatabase, collection: str, column: SubjectColumn, time_field: TimeField
 ) -> Iterator[tuple[TypedId, datetime | None]]:
-    """Yield each subject value with the earliest time of its documents; None if one of them has no time.
+    """Yield each user ID in a collection with the earliest timestamp of its documents, or None for undated documents.
 
-    A value can occur several times, because the server compares only BSON dates with each other.
+    An ID can be yielded several times, because the server can compute the minimum only for BSON dates.
     """
     time = f"${time_field.name}"
     is_date = {"$and": [{"$eq": [{"$type": time}, "date"]}, {"$lte": [time, _LAST]}]}
@@ -76,7 +79,7 @@ def remove_documents(
     time_field: TimeField,
     spared_ranges: SparedRanges,
 ) -> int:
-    """Delete the person's documents, except in the spared `[begin, end)` ranges. Return their number."""
+    """Delete a person's documents from a collection, except in the time ranges `spared_ranges`. Return the count."""
     keep_filters = [time_field.filter(begin, end) for begin, end in merge_ranges(spared_ranges)]
     if person.until:
         values = _time_values(documents, collection, column, person, time_field) if person.later else []
@@ -118,7 +121,7 @@ def find_candidates(
 def find_equal_texts(
     documents: MongoDatabase, collation: str, names: Sequence[str], texts: Sequence[str]
 ) -> list[tuple[int, str]]:
-    """List the texts that equal one of the names under a collation, each with that name's position."""
+    """Ask MongoDB which `texts` equal one of the `names` under a collation. Return (name index, text) pairs."""
     entries = [*({"key": name, "name": n} for n, name in enumerate(names)), *({"key": t, "text": t} for t in texts)]
     pipeline: list[dict[str, Any]] = [
         {"$documents": {"$literal": entries}},

@@ -1,9 +1,11 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Find all occurrences of many names in one pass over some bytes.
+"""Search a byte array for many strings in a single pass. Erasures use this to scan data for people's IDs.
 
-Only every `stride`-th position is examined. Each occurrence covers a few bytes (a gram) at exactly one of them within
-its first `stride` bytes. A hash table says at which offsets a name has that gram, and a trie decides from there.
-`bytes.find` needs a pass for each name and holds the GIL, and an alternation in `re` is slower still.
+For speed, only every `stride`-th position is examined. A hash table tells whether the few bytes at that position (a
+gram) could be part of a search string, and at which offset. A trie then confirms the match.
+
+The alternatives are slower: `bytes.find` needs one pass per string and holds the GIL, and an alternation in `re` is
+slower still.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ _STRIDE_MAX = 16
 
 
 class NameIndex:
-    """The search tables for some distinct, non-empty names. Thread-safe."""
+    """An index for finding many distinct, non-empty byte strings in one pass over the data. It is thread-safe."""
 
     def __init__(self, names: Sequence[bytes]) -> None:
         shortest = min(map(len, names))
@@ -86,7 +88,10 @@ def _skip_to_gram(address, size, position, stride, gram_mask, shift, offsets):
 
 @compiled
 def find_names(address, size, gram_bytes, stride, hash_bits, offsets, columns, children, name_numbers, matches):
-    """Fill `matches` as far as it has room, and return the number of occurrences."""
+    """Search the `size` bytes at `address` for all indexed names, and return the number of occurrences.
+
+    The byte offset and name index of each occurrence are written to `matches`, until that array is full.
+    """
     gram_mask = ~uint64(0) >> uint64(64 - 8 * gram_bytes)
     shift = uint64(64 - hash_bits)
     count = 0

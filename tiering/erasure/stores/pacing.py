@@ -1,4 +1,4 @@
-"""Limit the rate at which an erasure scans the stores."""
+"""Limit how fast an erasure reads data, so that its scans do not overload the databases and S3."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import time
 from collections.abc import Callable
 
 _CREDIT_SECONDS = 1.0
-"""The most idle time that counts toward later reads."""
+"""The most idle time, in seconds, that the rate limiter lets later reads make up for."""
 
 
 class ReadPacer:
-    """Keeps the reads of all threads to a mean rate; 0 means no limit."""
+    """A rate limiter that keeps the combined reads of all threads to an average MB/s. A rate of 0 means no limit."""
 
     def __init__(
         self,
@@ -26,7 +26,10 @@ class ReadPacer:
         self._due_at = clock()
 
     def wait(self, bytes_read: int) -> None:
-        """Pause after a read for as long as the rate requires. Call it outside any transaction."""
+        """Sleep long enough after reading `bytes_read` bytes to stay within the rate limit.
+
+        Do not call this inside a transaction.
+        """
         if not self._bytes_per_second:
             return
         with self._lock:

@@ -1,8 +1,10 @@
-"""Find and delete people's rows in PostgreSQL, and search the planner statistics for their names.
+"""Find and delete people's rows in PostgreSQL, and search the planner statistics for their IDs.
 
-Functions that take a connection run in the caller's transaction. The driver sends parameters as part of a statement's
-text, which the server logs if the statement fails or is slow. So names are sent once, by `bind_people`, in a
-statement that does neither, and the others read them from a setting. They are never put into an error or a log line.
+Functions that take a connection run in the caller's transaction.
+
+People's IDs must never reach an error message or a log. The driver puts parameters into the statement's text, which the
+server logs if the statement fails or is slow. `bind_people` therefore stores the IDs in a setting, with one fast and
+safe statement, and the other statements read the IDs from that setting.
 """
 
 from __future__ import annotations
@@ -59,7 +61,10 @@ Old TimescaleDB versions lack the column `compress_relid`.
 """
 MOVE_ORDER = """array_position('{hot,tiering_stage,warm,tier_trash}', n.nspname::text) NULLS FIRST,
                 NOT c.relispartition, n.nspname, c.relname"""
-"""Tables are read in the order in which rows move, so that a row which moves meanwhile is found at its destination."""
+"""A SQL sort order that lists tables in the order in which rows move through them, from hot to warm.
+
+A scan in this order still finds a row that is moved during the scan.
+"""
 NAMES = sql.SQL("(SELECT current_setting('tiering.people')::text[])::text[]")
 _TEXTS = sql.SQL("current_setting('tiering.texts')::text[]")
 # The name as a value of another type, or null if it is none. A failed cast would put the name into the server's log.
@@ -82,23 +87,23 @@ _NAME_BY_TYPE = {
 _TINY_TABLE_BYTES = 64 << 10
 """The size up to which reading a whole table costs no more than an index lookup."""
 _POSITIONS_MAX = 10_000
-"""If a block range has more of the people's rows, the range is remembered instead of their positions."""
+"""The most row positions to cache for one range of blocks. Beyond that, the whole range is read again."""
 PARALLEL_VACUUMS = 4
-"""Tables vacuumed in parallel, because each VACUUM spends time waiting for the disk."""
+"""The number of tables to vacuum in parallel. Parallelism helps because VACUUM often waits for the disk."""
 
 
 @dataclass(frozen=True, slots=True)
 class PersonTable:
-    """A table that has a subject column.
+    """A PostgreSQL table that has a column identifying people, and that an erasure must therefore search.
 
     Attributes:
-        subject: the column's name in this table. A table in the trash does not follow a rename.
-        subject_type: the column's type, or a domain's base type; an array in a compressed table whose segments mix
-            several people.
-        is_compressed: its rows are compressed segments.
-        has_index: an index on all rows with a subject begins with that column.
-        time_type: the type of the dataset's time column; empty if the table lacks it.
-        is_hot: it is the table that applications write to, or a partition of it.
+        subject: The name of the user ID column. An old copy of a table may still use the name from before a rename.
+        subject_type: The column's type, or a domain's base type. It is an array type in a compressed table whose
+            segments mix several people.
+        is_compressed: Whether each row of the table is a compressed segment that holds many original rows.
+        has_index: Whether an index begins with the user ID column, and covers all rows that have an ID.
+        time_type: The type of the dataset's time column, or an empty string if the table lacks that column.
+        is_hot: Whether this is the table that applications write to, or a partition of that table.
     """
 
     heap: Heap
@@ -122,7 +127,10 @@ class PersonTable:
 
     @property
     def needs_scan(self) -> bool:
-        """Whether the people's rows must be located by a scan in block ranges, instead of by each statement."""
+        """Whether finding the people's rows takes a full table scan, because the table has no usable index.
+
+        This is false for tiny tables and for TimescaleDB tables, which each statement searches directly.
+        """
         if not self.has_positions or (self.has_index and _typed_name(self.subject_type)):
             return False
         return self.heap.is_large or self.heap.size_bytes > _TINY_TABLE_BYTES
@@ -183,7 +191,10 @@ def person_tables(connection: Connection, column: SubjectColumn, dataset_names: 
 
 
 def bind_names(connection: Connection, names: Iterable[str], setting: str = "tiering.people") -> None:
-    """Store texts in a transaction-local setting, so that later SQL can refer to them as `NAMES`."""
+    """Store strings in a transaction-local PostgreSQL setting, so that later statements need not contain them.
+
+    The SQL expression `NAMES` reads the default setting.
+    """
     execute(connection, "SELECT FROM set_config(%s, %s::text[]::text, true)", (setting, list(names)))
 
 
@@ -202,7 +213,7 @@ def _owners(table: PersonTable, people: Sequence[DataSubject]) -> dict[str, Data
 def find_equal_texts(
     connection: Connection, collation: str, names: Sequence[str], texts: Sequence[str]
 ) -> list[tuple[int, str]]:
-    """List the texts that equal one of the names under a collation, each with that name's position."""
+    """Ask PostgreSQL which `texts` equal one of the `names` under a collation. Return (name index, text) pairs."""
     bind_names(connection, names)
     bind_names(connection, texts, "tiering.texts")
     # Source: https://www.postgresql.org/docs/current/citext.html, "String Comparison Behavior"
@@ -212,14 +223,14 @@ def find_equal_texts(
 
 
 def native_condition(column: SubjectColumn) -> sql.Composed:
-    """Return the condition that a subject equals one of the IDs, by the operator and collation of its own type."""
+    """Return a SQL condition that matches the people's IDs with the column's own equality operator and collation."""
     value = sql.Identifier(column.name)
     typed_name = _typed_name(column.pg_type)
     return _is_typed_name(value, typed_name) if typed_name else _is_named(column, value)
 
 
 def erasure_condition(dataset: Dataset, table: PersonTable, people: Sequence[DataSubject]) -> sql.Composed:
-    """Return the SQL condition that a row which is not compressed is to be erased."""
+    """Return a SQL condition that is true for the rows to erase. It applies to uncompressed rows only."""
     is_named = _is_named(table.column, sql.Identifier(table.subject))
     if not time_axis(dataset).can_read(table.time_type):
         return is_named
@@ -228,7 +239,10 @@ def erasure_condition(dataset: Dataset, table: PersonTable, people: Sequence[Dat
 
 
 def _canonical_text(column: SubjectColumn, value: sql.Composable) -> sql.Composed:
-    """Return the SQL equivalent of `canonical_text` for a value. Its cast strips the padding of `character(n)`."""
+    """Return a SQL expression that converts an ID to normalized text, as `canonical_text` does in Python.
+
+    The cast to text also removes the padding of `character(n)`.
+    """
     template = "trim_scale({}::numeric)" if column.id_type is IdType.NUMERIC else "{}"
     return sql.SQL(f'({template}::text COLLATE "C")').format(value)
 
@@ -266,7 +280,10 @@ def _people_condition(table: PersonTable, scope: sql.Composable) -> sql.Composed
 
 
 def locate_rows(connection: Connection, table: PersonTable, blocks: BlockRange) -> sql.Composable | None:
-    """Return a condition on `ctid` that includes the people's rows in some blocks; None if they have none."""
+    """Find the people's rows in a range of blocks, and return a SQL condition on `ctid` that covers those rows.
+
+    Return None if the blocks contain none of their rows.
+    """
     statement = sql.SQL("SELECT ctid FROM {} WHERE {} LIMIT {}").format(
         identifier(table.name), _people_condition(table, blocks.condition), sql.Literal(_POSITIONS_MAX)
     )
@@ -282,7 +299,7 @@ def _position_condition(rows: Sequence[tuple[str, ...]]) -> sql.Composed:
 
 
 def _time_or_null(dataset: Dataset, ts: sql.Composable) -> sql.Composed:
-    """Return a time as timestamptz, or null if it is outside the calendar."""
+    """Return a SQL expression that converts `ts` to timestamptz, or to NULL if it is outside the supported years."""
     return sql.SQL("(CASE WHEN {0} >= '0001-01-02' AND {0} < '9999-01-01' THEN {0} END)").format(
         as_timestamptz(dataset, ts)
     )
@@ -304,7 +321,10 @@ def _expanded_text(table: PersonTable) -> sql.Composed:
 def _subject_relation(
     dataset: Dataset, table: PersonTable, where: sql.Composable, key: sql.Composable = sql.NULL
 ) -> sql.Composed:
-    """Return a relation with the `subject`, a `key` and the time `at` of each row. Compressed segments are expanded."""
+    """Return a SQL subquery with each row's user ID (`subject`), `key` and timestamp (`at`).
+
+    Compressed segments are expanded into their original rows.
+    """
     ts: sql.Composable = sql.Identifier(dataset.time_column)
     if table.time_type.endswith("[]"):
         ts = sql.SQL("unnest({})").format(ts)
@@ -336,7 +356,10 @@ def count_by_day(
     edges: Sequence[datetime],
     scope: sql.Composable = ALL_ROWS,
 ) -> list[tuple[DataSubject, datetime | None, int]]:
-    """Count each person's rows by `period_start`. Rows without a timestamp within the calendar count under None."""
+    """Count each person's rows per day or hour, and return (person, period start, count) tuples.
+
+    `edges` are extra boundaries at which a period is split. Rows without a usable timestamp are counted under None.
+    """
     statement = sql.SQL(
         """SELECT subject, CASE WHEN at IS NOT NULL THEN {} END, count(*)
            FROM {} AND {} GROUP BY subject, 2"""
@@ -367,7 +390,10 @@ def times_after(
 def read_keys(
     connection: Connection, table: PersonTable, keyed: PersonTable, people: Sequence[DataSubject], scope: sql.Composable
 ) -> list[KeyedRow]:
-    """List (person, key, time) for the people's rows. `keyed` is the same table, with the key as its subject."""
+    """List (person, key, timestamp) for each of the people's rows in a table.
+
+    `keyed` describes the same table as `table`, but its `subject` names the key column.
+    """
     rows = _peoples_rows(table.column.dataset, table, scope, _expanded_text(keyed))
     statement = sql.SQL("SELECT subject, key, at FROM {} AND key IS NOT NULL").format(rows)
     owners = _owners(table, people)
@@ -377,7 +403,10 @@ def read_keys(
 def list_subjects(
     connection: Connection, dataset: Dataset, table: PersonTable, scope: sql.Composable
 ) -> list[tuple[TypedId, datetime | None]]:
-    """List each subject value in a scope with the earliest time of its rows; None if one of them has no time."""
+    """List each user ID in the rows that match `scope`, with the earliest timestamp of that user's rows.
+
+    The timestamp is None if any of the user's rows has no timestamp.
+    """
     statement = sql.SQL(
         "SELECT subject, CASE WHEN count(at) = count(*) THEN min(at) END FROM {} WHERE subject IS NOT NULL GROUP BY 1"
     )
@@ -416,9 +445,10 @@ def remove_rows(
     spared_ranges: SparedRanges,
     scope: sql.Composable = ALL_ROWS,
 ) -> Counter[DataSubject]:
-    """Delete the people's rows or whole segments in a scope, except in the spared ranges. Return their numbers.
+    """Delete the people's rows that match the SQL condition `scope`, and return the number deleted per person.
 
-    A sealed table is locked exclusively, and its write-blocking trigger is disabled within the transaction.
+    Rows in the time ranges `spared_ranges` are kept. In a compressed table, whole segments are deleted. A table that
+    Tiering made read-only is locked exclusively, and its write-blocking trigger is disabled within the transaction.
     """
     conditions = [_people_condition(table, scope)]
     if people[0].until and table.time_type.endswith("[]"):
@@ -472,7 +502,7 @@ def _delete_where(
 
 
 def locate_segments(connection: Connection, table: PersonTable, scope: sql.Composable) -> sql.Composable:
-    """Return the condition on `ctid` for exactly those segments in a scope that have rows of the people."""
+    """Return a SQL condition on `ctid` for the compressed segments within `scope` that contain the people's rows."""
     statement = sql.SQL("SELECT ctid FROM {} WHERE {}").format(identifier(table.name), _people_condition(table, scope))
     return _position_condition(fetch(connection, statement))
 
@@ -485,7 +515,10 @@ def filter_segments(
     condition: sql.Composable,
     positions: sql.Composable,
 ) -> sql.Composable:
-    """Remove the rows that meet an `erasure_condition` from some segments. Return the segments' new positions."""
+    """Remove the rows that match `condition` from the compressed segments at `positions`.
+
+    Return a SQL condition on `ctid` that selects the rewritten segments.
+    """
     arrays = [column.name for column in columns if column.name not in series_columns(dataset)]
     tested_values = [
         sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(name))
@@ -523,7 +556,10 @@ def filter_segments(
 
 @contextmanager
 def _unsealed(connection: Connection, table: PersonTable) -> Iterator[None]:
-    """Allow this transaction to write to a table. After an error, its rollback seals the table again."""
+    """Temporarily disable the trigger that makes a table read-only, so that this transaction can write to it.
+
+    After an error, the rollback enables the trigger again.
+    """
     if table.heap.is_sealed:
         execute(connection, sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(identifier(table.name)))
         _toggle_fence(connection, table.name, "DISABLE")
@@ -606,7 +642,7 @@ def _delete_statistics_statement(column: str) -> sql.Composed:
 
 
 def scope_parameters(datasets: Sequence[Dataset], copies: Sequence[DerivedCopy]) -> tuple[list[str], list[str]]:
-    """Return the parameters of `IN_SCOPE`."""
+    """Return the schemas and tables that an erasure searches, as parameters for the SQL condition `IN_SCOPE`."""
     tables = [dataset.table for dataset in datasets if dataset.table]
     tables += [copy.storage for copy in copies if copy.is_readable]
     return list(SCHEMAS), list(map(regclass, tables))
@@ -618,10 +654,10 @@ def statistics_mentions(
     subjects: Collection[SubjectColumn],
     people: Sequence[DataSubject],
 ) -> dict[str, set[DataSubject]]:
-    """Map each `schema.table.column` in scope to the people whose IDs appear in its planner statistics.
+    """Find the columns whose planner statistics contain the people's IDs, and map each column to those people.
 
-    A short numeric ID is ignored in a numeric column, such as a quantity, unless the column is named like a subject
-    column.
+    Columns are named `schema.table.column`. A short numeric ID is ignored in a numeric column, such as a quantity,
+    unless the column has the name of a user ID column.
     """
     statement = sql.SQL(
         """SELECT schemaname || '.' || tablename || '.' || attname, attname, value,

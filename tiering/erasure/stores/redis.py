@@ -14,16 +14,22 @@ from tiering.erasure.stores.mentions import MentionFinder
 from tiering.stores.redis.heat import HeatCounters
 
 CACHE_PREFIXES = (b"row:", b"latest:", b"signals:", b"inference:", b"analysis:")
-"""Key prefixes of cached rows and results (tiering/access/plan/keys.py). The owner is in the key or the value."""
+"""The Redis key prefixes of cached rows and results, whose keys or values may contain a user's ID.
+
+The keys are defined in tiering/access/plan/keys.py.
+"""
 
 TICKETS = (b"ticket:*:stored", b"ticket:*:rows")
-"""Key patterns of stored lake query results. Older clients use the second pattern.
+"""The Redis key patterns for stored results of background queries on S3. Older clients use the second pattern.
 
 The results are compressed and cannot be searched, so an erasure deletes all of them.
 """
 
 MARKER = "tiering:erasures"
-"""Holds a hash of the erasures that this Redis has seen. A restore brings back an older value, or none."""
+"""The Redis key that holds a hash of all erasures applied to this server.
+
+After a restore, the value is outdated or missing, which shows that the erasures must be repeated.
+"""
 
 _USER_PREFIXES = tuple(f"{kind}:".encode() for kind in KINDS)
 
@@ -62,7 +68,7 @@ def purge_stale_cache(redis: HeatCounters, digest: str, *, dry_run: bool) -> int
 
 
 def iter_subjects(redis: HeatCounters) -> Iterator[str]:
-    """Yield the user of each per-user key, in every spelling that the key could stand for."""
+    """Yield the user ID from each per-user Redis key. If a key can be parsed in several ways, yield each result."""
     if redis.url is None:
         return
     with redis.client("list", "the users' keys") as client:
@@ -73,12 +79,12 @@ def iter_subjects(redis: HeatCounters) -> Iterator[str]:
 
 
 def own_keys(person: DataSubject) -> list[str]:
-    """List the per-user keys that a person can have."""
+    """List the names of all Redis keys in which Tiering may store data for this person."""
     return [key for name in person.text_forms for key in all_user_keys(name)]
 
 
 def count_keys(redis: HeatCounters, finder: MentionFinder) -> Counter[tuple[DataSubject, str]]:
-    """Count by prefix each person's own keys, and the cached results that mention them."""
+    """Count each person's Redis keys and the cached results that mention the person, grouped by key prefix."""
     counts: Counter[tuple[DataSubject, str]] = Counter()
     if redis.url is None:
         return counts
@@ -100,7 +106,7 @@ def _find_mentions(client: Any, key: bytes, finder: MentionFinder) -> list[tuple
 
 
 def remove_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callable[[bytes], object]) -> None:
-    """Delete the keys that `count_keys` finds, and all pending query results."""
+    """Delete the given Redis keys, the cached results that mention a person, and all background query results."""
     if redis.url is not None:
         with redis.client("remove keys of", "the person") as client:
             tickets = map(_to_bytes, client.scan_iter(match="ticket:*", count=1000))
@@ -120,9 +126,10 @@ def _matching_keys(client: Any, keys: Collection[str], has_mention: Callable[[by
 
 
 def scan_mentions(redis: HeatCounters, finder: MentionFinder) -> tuple[int, Counter[tuple[DataSubject, str]]]:
-    """Scan every key and value. Return the number of keys, and by prefix the number that mention each person.
+    """Search every Redis key and value for the people's IDs.
 
-    Full keys are not returned, because they can contain the name.
+    Return the number of keys scanned, and the number of matches per person and key prefix. Full keys are not returned,
+    because they can contain a person's ID.
     """
     key_count = 0
     counts: Counter[tuple[DataSubject, str]] = Counter()

@@ -1,4 +1,4 @@
-"""Search the text columns of PostgreSQL's tables for names."""
+"""Search the text columns of PostgreSQL tables for the IDs of erased people, to verify an erasure."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from tiering.stores.postgres.connection import fetch, identifier
 from tiering.stores.postgres.copy.read import read_batches
 
 FILTERED_NAMES_MAX = 8
-"""The most ID spellings that PostgreSQL filters for. Beyond that, fetching all text is cheaper.
+"""The most ID spellings for which PostgreSQL filters the rows. With more, fetching all text is cheaper.
 
-The server makes one pass over each value for each spelling.
+The reason is that the server makes one pass over each value for each spelling.
 """
 
 _TEXT_TYPES = ("text", "varchar", "bpchar", "json", "jsonb", "bytea", "name", "uuid", "xml", "citext")
@@ -40,7 +40,7 @@ _UUID_PART = re.compile(b"[0-9a-f-]{8,36}")
 
 @dataclass(frozen=True, slots=True)
 class TracedColumn:
-    """A column that can contain a name, or one `member` of its JSON."""
+    """A column to search for people's IDs. If `member` is set, only that key of the column's JSON is searched."""
 
     name: str
     is_array: bool
@@ -51,7 +51,7 @@ class TracedColumn:
 
 @dataclass(frozen=True, slots=True)
 class TracedTable:
-    """A table and its columns that can contain a name. `subject` is empty if it has no subject column."""
+    """A table and its columns to search for people's IDs. `subject` names its user ID column, or is empty."""
 
     heap: Heap
     columns: Sequence[TracedColumn]
@@ -65,7 +65,10 @@ def list_traced_tables(
     subject_columns: Collection[SubjectColumn],
     finder: MentionFinder,
 ) -> list[TracedTable]:
-    """List our tables, the datasets' and their derived copies, if a column can contain one of the names."""
+    """List the PostgreSQL tables to search for the people's IDs, with the columns that could contain an ID.
+
+    The list covers Tiering's own tables, the datasets' tables, and the materialized views built on the datasets.
+    """
     subjects: dict[str, str] = {}
     dataset_names = [dataset.name for dataset in datasets]
     for column in subject_columns:
@@ -112,7 +115,7 @@ def list_traced_tables(
 def count_mentions(
     connection: Connection, table: TracedTable, blocks: BlockRange, finder: MentionFinder
 ) -> Counter[tuple[DataSubject, str]]:
-    """Count the values in some blocks that mention each person, by column."""
+    """Count the values that contain each person's ID in a range of a table's blocks, per person and column."""
     aliases = {f"c{number}": column for number, column in enumerate(table.columns)}
     values = [sql.SQL("{} AS {}").format(_text_of(column), sql.Identifier(alias)) for alias, column in aliases.items()]
     # OFFSET keeps the planner from converting a value to text again for each condition.
@@ -137,7 +140,7 @@ def count_mentions(
 
 
 def _is_trace(person: DataSubject, table: TracedTable, column: TracedColumn) -> bool:
-    """Return whether a match of the person's ID in this column is a real trace, rather than a coincidence.
+    """Return whether a match of the person's ID in this column is real personal data, and not a coincidence.
 
     In Tiering's bookkeeping columns, a short numeric ID counts only in a JSON member that users write. Any other ID
     counts anywhere in the value.
@@ -148,7 +151,10 @@ def _is_trace(person: DataSubject, table: TracedTable, column: TracedColumn) -> 
 
 
 def _text_of(column: TracedColumn) -> sql.Composed:
-    """Return a column's text or bytes. The elements of an array are put between quotes, and not escaped."""
+    """Return a SQL expression that converts a column to searchable text or bytes.
+
+    Array elements are joined with double quotes around each, and are not escaped.
+    """
     if column.member:
         return sql.SQL('({} ->> {}) COLLATE "C"').format(sql.Identifier(column.name), sql.Literal(column.member))
     if column.is_binary and column.is_array:
