@@ -1,7 +1,7 @@
-"""Start and stop tiering a database that already exists.
+"""Set up Tiering on an existing database, and remove it again.
 
-init.py inspects it and drafts a policy, install.py prepares the stores, and uninstall.py removes what was installed,
-once lifecycle/untier/ has brought the units back.
+init.py inspects the database and drafts a policy file. install.py creates the tables and buckets that Tiering needs.
+uninstall.py removes what was installed, after lifecycle/untier/ has moved all rows back.
 """
 
 from lazy_loader import attach_stub

@@ -32,17 +32,17 @@ _SIDE_BY_SIDE_HINT = (
 
 @dataclass(frozen=True, slots=True)
 class BucketSurvey:
-    """The stores whose buckets do not exist, and whether every bucket denies access."""
+    """The result of checking the S3 buckets: which are missing, and whether all of them deny access."""
 
     missing_names: list[str]
     is_denied: bool
 
 
 def used_buckets(settings: Settings, stores: Stores) -> dict[str, Bucket]:
-    """Return the buckets that the policy writes to, by store name.
+    """Return the S3 buckets that this installation writes to, keyed by purpose (Parquet files, files or backups).
 
     Raises:
-        SettingsError: one location is inside another, so a backup or a mirror of the outer one would include it.
+        SettingsError: One location is inside another, so a backup or a mirror of the outer one would include it.
     """
     buckets = {LAKE: stores.objects, FILES: stores.files}
     if backed_up_stores(settings):
@@ -57,7 +57,7 @@ def used_buckets(settings: Settings, stores: Stores) -> dict[str, Bucket]:
 
 
 def survey_buckets(buckets: Mapping[str, Bucket], warn: Callable[[str], None]) -> BucketSurvey:
-    """Try the buckets with a short timeout, and warn once for each endpoint that fails."""
+    """Check with a short timeout that each S3 bucket exists and is accessible. Warn once per failing endpoint."""
     missing_names = []
     denied_count = 0
     failures: dict[str, errors.TieringError] = {}
@@ -89,13 +89,14 @@ def report_new_bucket(name: str, bucket: Bucket, warn: Callable[[str], None]) ->
 
 
 def require_capable_buckets(buckets: Mapping[str, Bucket], installation_id: str) -> dict[str, Bucket]:
-    """Check and probe buckets; return those that must first be created or claimed.
+    """Check that the S3 buckets support what Tiering needs, and return the buckets that cannot be tested yet.
 
-    An outage or a denied request is only logged, because the hot and warm tiers work without a bucket.
+    A bucket cannot be tested until it exists, and in some cases until Tiering has recorded its ownership there. An
+    outage or a denied request is only logged, because the hot and warm tiers work without a bucket.
 
     Raises:
-        Unsupported: a bucket lacks a capability, or a lifecycle rule of a shared bucket would delete the lake.
-        NotOwner: a new location is inside that of another installation, or contains one.
+        Unsupported: A bucket lacks a feature, or a lifecycle rule of a shared bucket would delete the Parquet files.
+        NotOwner: A new location overlaps the location of another installation.
     """
     postponed = {}
     for name, bucket in buckets.items():
@@ -121,7 +122,7 @@ def require_capable_buckets(buckets: Mapping[str, Bucket], installation_id: str)
 
 
 def prepare_backup_location() -> str:
-    """Create or mark the backup location, probe it if it is a bucket, and return its address."""
+    """Initialize the bucket or directory for backups, test it if it is a bucket, and return its address."""
     objects = open_backup_location(load_recovery_settings())
     initialize_location(objects)
     if isinstance(objects, Bucket):
@@ -131,9 +132,10 @@ def prepare_backup_location() -> str:
 
 
 def probe_store(name: str, bucket: Bucket) -> bool:
-    """Test that an existing bucket supports what the store `name` needs. Raises as `probe_bucket`.
+    """Test that an existing S3 bucket supports the operations that its purpose `name` requires.
 
-    Return False if the test must wait until Tiering has written its ownership claim to the bucket.
+    Return False if the test must wait until Tiering has written its ownership record to the bucket. The errors are the
+    same as for `probe_bucket`.
     """
     engine_read = hash_object if name == LAKE else None
     if name == VAULT:

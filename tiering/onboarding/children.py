@@ -1,4 +1,7 @@
-"""Find the tables whose rows can move with those of another, for `tiering init`. Read-only."""
+"""Find the child tables whose rows can be moved together with their parent rows, such as `order_items`.
+
+`tiering init` uses this to draft a policy. The database is only read.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,18 @@ from tiering.onboarding.stores.reflection import DatabaseReflection, TableRefere
 from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
 
 CHAIN_LENGTH_MIN = 8
-"""The number of self-references that counts as a long chain, more than most replies in a thread have."""
+"""The length from which a chain of rows that refer to each other counts as long.
+
+It is chosen to exceed the usual depth of replies in a discussion thread.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ReferringTable:
-    """A table with a foreign key to `parent`. It is a child, unless `objection` says why not."""
+    """A table with a foreign key to the table `parent`.
+
+    Its rows can be moved together with their parent rows, unless `objection` gives a reason why not.
+    """
 
     name: str
     parent: str
@@ -26,7 +35,10 @@ class ReferringTable:
 def find_referring_tables(
     database: DatabaseReflection, root: str, time: TimeColumn, independent_tables: Collection[str]
 ) -> Iterator[ReferringTable]:
-    """Yield each table that refers to `root` or to a child of it once, parents first."""
+    """Yield each table that has a foreign key to `root` or to one of its child tables.
+
+    Each table is yielded once, and parents come before their children.
+    """
     paths: dict[str, list[TableReference]] = {root: []}
     parents = [root]
     rejected = dict[str, ReferringTable]()
@@ -52,7 +64,10 @@ def find_referring_tables(
 
 
 def find_chains(database: DatabaseReflection, table: str, time: TimeColumn) -> Iterator[ForeignKey]:
-    """Yield a table's foreign keys to itself that link most rows into long chains, as to a previous state."""
+    """Yield the self-referencing foreign keys that link most of a table's rows into long chains.
+
+    An example is a `previous_version_id` column.
+    """
     for key in referencing_keys(database.connection, table):
         for reference in database.read_keys(table).references:
             if key.table == reference.parent == table and list(key.columns) == reference.columns:

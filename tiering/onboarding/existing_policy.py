@@ -1,4 +1,4 @@
-"""Read and replace the policy file of `tiering init --add-to`."""
+"""Add datasets to an existing policy file, for `tiering init --add-to`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class ExistingPolicy:
         self.class_name, self.age = additions.choose_class(self.policies, class_name)
 
     def add(self, candidates: Sequence[TieringCandidate]) -> list[str]:
-        """Add the families that can move, and return their datasets' names. An error leaves the file unchanged."""
+        """Add the tables and collections that are ready for tiering to the policy file, and return their dataset names.
+
+        Child tables are added with their parents. An error leaves the file unchanged.
+        """
         text = self._content.decode()  # with its byte order mark and line endings
         existing_entries = read_yaml(text).get("datasets") or {}
         entries = {}

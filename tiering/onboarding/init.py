@@ -1,7 +1,7 @@
-"""Inspect existing databases for `tiering init`. Read-only.
+"""Inspect existing databases for `tiering init`, to find tables and collections worth tiering.
 
-Each drafted dataset goes through the policy's parser and the checks of `tiering install`, so the report and the
-installation cannot disagree.
+Nothing is written to the databases. Each proposed dataset goes through the policy file's parser and the checks of
+`tiering install`, so the report agrees with what an installation would do.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ def inspect_databases(
 ) -> list[TieringCandidate]:
     """Inspect tables and collections as candidates for tiering, and return them largest first.
 
-    The names in `only` are inspected or, by default, everything of at least `size_bytes_min`. Tables and collections
-    that belong to `existing_datasets` are skipped.
+    If `only` is not empty, it names the tables and collections to inspect. Otherwise, everything of at least
+    `size_bytes_min` is inspected. Tables and collections that belong to `existing_datasets` are skipped.
 
     `zone` is proposed for times without a time zone. `time_names` maps a table or collection to the time column that
-    the user chose. `age` is the age at which rows would move to the lake.
+    the user chose. `age` is the age at which rows would be moved to S3.
 
     Raises:
-        BadArgument: a name in `only` or `time_names` does not exist, or such a column has no times.
+        BadArgument: A name in `only` or `time_names` does not exist, or a chosen column does not contain times.
     """
     with ExitStack() as stack:
         database = (
@@ -131,7 +131,7 @@ def _accepted_names(candidate: TieringCandidate) -> set[str]:
 
 @contextmanager
 def _record_errors(candidate: TieringCandidate) -> Iterator[None]:
-    """Turn an error that concerns one candidate, such as a missing right, into a finding."""
+    """Catch an error while inspecting one table, such as a missing privilege, and add it to that table's report."""
     try:
         with map_errors("inspect", candidate.name):
             yield
@@ -143,7 +143,7 @@ def _record_errors(candidate: TieringCandidate) -> Iterator[None]:
 
 @dataclass
 class _Inspection:
-    """Inspects candidate tables and collections, and fills in their draft policy entries and findings.
+    """Inspects tables and collections, drafts their policy entries, and notes problems with tiering them.
 
     `existing` contains the datasets of the policy file to which the candidates will be added.
     """
@@ -155,7 +155,7 @@ class _Inspection:
     age: Span | None
 
     def inspect_table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
-        """Draft a table's dataset with those of its children, and list their findings."""
+        """Draft the policy entries for a table and its child tables, and note any problems with tiering them."""
         table = candidate.name
         if parent := self._find_tiered_parent(database, table):
             # A new child changes what leaves with an existing dataset, so that is left to the owner.
@@ -200,7 +200,7 @@ class _Inspection:
                 member.sizes = size_table_rows(database.server, dataset, sample)
 
     def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
-        """Draft a collection's dataset, and list its findings."""
+        """Draft the policy entry for a MongoDB collection, and note any problems with tiering it."""
         options = server.collection_options(candidate.name) or {}
         candidate.findings += _obstacle_findings(find_type_obstacles(server, candidate.name, options))
         if candidate.findings:
@@ -248,9 +248,10 @@ class _Inspection:
     def _choose_time(
         self, candidate: TieringCandidate, columns: Sequence[TimeColumn], partition_column: str | None = None
     ) -> TimeColumn | None:
-        """Choose the time column: the user's choice, else the partition column, else the best in the sample.
+        """Choose the column that determines a row's age, or return None if no column is suitable.
 
-        If the choice is doubtful, add a finding that blocks the candidate.
+        The user's choice comes first, then the partition column, and then the best column in a sample. If the choice is
+        doubtful, the table is reported as blocked until the user confirms a column.
         """
         by_name = {column.name: column for column in columns}
         if name := self.stated_times.get(candidate.name):
@@ -302,7 +303,7 @@ class _Inspection:
         candidate.findings += time_columns.time_findings(candidate, time, self.zone)
 
     def _add_children(self, database: DatabaseReflection, root: TieringCandidate, time: TimeColumn) -> None:
-        """Add the child tables that can move with `root`, and a finding for each referring table that cannot."""
+        """Add the child tables whose rows can be moved with `root`, and report each referring table that cannot be."""
         members = {root.name: root}
         for table in find_referring_tables(database, root.name, time, self.stated_times):
             parent = members[table.parent]
@@ -369,10 +370,10 @@ def _table_findings(
 
 
 def _add_inventory(database: DatabaseReflection, candidate: TieringCandidate, dataset: Dataset) -> None:
-    """Add a table's obstacles to its findings.
+    """Add everything that prevents moving a table's rows, such as a DELETE trigger, to the table's report.
 
-    A partition with an obstacle prevents the table from being ready, and its rows are excluded from the estimated
-    saving.
+    The rows of partitions that cannot be moved are excluded from the estimated saving. If that is true of all rows, the
+    table is reported as blocked.
     """
     obstacles = table_layout_of(database.connection, dataset).take_inventory(database.connection)
     candidate.findings += _obstacle_findings(obstacles)

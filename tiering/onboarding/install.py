@@ -1,4 +1,4 @@
-"""The steps of `tiering install`."""
+"""Implement `tiering install`, which creates the tables and buckets that the policy file requires."""
 
 from __future__ import annotations
 
@@ -30,7 +30,11 @@ from tiering.stores.opening import Stores
 
 @dataclass(frozen=True, slots=True)
 class InstalledDataset:
-    """The result of installing one dataset: its column count, and the units taken from its late partition."""
+    """The result of installing one dataset.
+
+    `columns` is its number of columns. `units_adopted` is the number of time ranges whose rows were taken out of its
+    catch-all partition for late rows.
+    """
 
     dataset: str
     columns: int
@@ -48,7 +52,10 @@ def install_policy(
     enables_lock: bool,
     allowed_publications: Sequence[str],
 ) -> list[InstalledDataset]:
-    """Create or update the ledger, the buckets, and the tables of one data class or of all. Idempotent."""
+    """Create or update Tiering's metadata tables, the S3 buckets, and the tables of each dataset.
+
+    If `data_class` is given, only the datasets of that class are installed. The function is idempotent.
+    """
     moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
     require_sources(stores, datasets)

@@ -1,6 +1,7 @@
-"""Remove an installation from the databases, once every row is back in the application's tables and collections.
+"""Remove Tiering from the databases, after all rows have been moved back to the application's tables.
 
-The ledger goes last, so a killed run can be repeated. Buckets and backups stay, with a claim that records the end.
+Tiering's metadata tables are dropped last, so a killed run can be repeated. Buckets and backups are kept, and their
+ownership record notes that the installation has ended.
 """
 
 from __future__ import annotations
@@ -35,15 +36,15 @@ T = TypeVar("T")
 
 
 def is_installed(stores: Stores) -> bool:
-    """Return whether there is a ledger."""
+    """Return whether Tiering's metadata tables exist in the database."""
     return _in_transaction(stores.warm, installation.is_ledger_installed)
 
 
 def find_uninstall_obstacles(stores: Stores) -> list[str]:
-    """Say what must be done before uninstalling. Read-only.
+    """List what the user must do before Tiering can be uninstalled, such as moving rows back. Nothing is changed.
 
     Raises:
-        NotReconciled: the stores diverge, so the ledger may not know every row that is away.
+        NotReconciled: A database or bucket was restored, so Tiering's records of moved rows may be incomplete.
     """
     if not _in_transaction(stores.warm, installation.has_uninstall_begun):  # that run has removed high-water marks
         needs = frozenset[str]().union(*(stores_of(stores, dataset) for dataset in stores.policies.datasets))
@@ -80,12 +81,12 @@ def find_uninstall_obstacles(stores: Stores) -> list[str]:
 
 
 def run_uninstall(stores: Stores, actor: str) -> list[str]:
-    """Drop Tiering's triggers, schemas, collections and indexes, including the trash and the ledger.
+    """Drop Tiering's triggers, schemas, collections and indexes, including its metadata and the copies kept for undo.
 
     Return a message for each thing that is left in place.
 
     Raises:
-        PermanentError: there is an obstacle. Nothing was dropped.
+        PermanentError: Something prevents uninstalling, such as rows that are still moved. Nothing was dropped.
     """
     names = _dataset_names(stores)
     with stores.warm.transaction("uninstall", "the ledger") as connection:

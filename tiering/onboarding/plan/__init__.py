@@ -1,4 +1,4 @@
-"""Pure decisions of `tiering init`: which tables to propose, and the draft policy."""
+"""The logic of `tiering init` that needs no database: choosing tables to tier, and drafting the policy file."""
 
 from lazy_loader import attach_stub
 

@@ -52,9 +52,10 @@ def choose_class(policies: Policies, name: str | None) -> tuple[str, Span]:
 
 
 def compare_with_namesake(entry: Entry, existing_entries: Mapping[str, Entry]) -> Iterator[CandidateFinding]:
-    """Yield a finding if a new entry differs from the first entry for a same-named table in another schema.
+    """Yield a warning if a new policy entry differs from that of a same-named table in another schema.
 
-    No setting is copied from that entry, because its retention or lock may be meant for one tenant only.
+    Only the first such table is compared. No setting is copied from its entry, because its retention or lock may be
+    meant for one tenant only.
     """
     for name, other in existing_entries.items():
         if "table" in entry and _table_name(entry) == _table_name(other):
@@ -70,10 +71,10 @@ def _table_name(entry: Entry) -> str:
 
 
 def add_entries(text: str, file: str, entries: Mapping[str, Entry]) -> str:
-    """Return the text of a valid policy with entries after its last dataset.
+    """Insert new dataset entries after the last dataset in a policy file's text, and return the new text.
 
     Raises:
-        PolicyError: its layout does not allow that, or the result would not pass `tiering policies lint`.
+        PolicyError: The YAML layout does not allow that, or the result would not pass `tiering policies lint`.
     """
     new_text = _insert_lines(text, entries)
     if new_text is None or not _adds_only(text, new_text, entries):
@@ -103,7 +104,7 @@ def _insert_lines(text: str, entries: Mapping[str, Entry]) -> str | None:
 
 
 def _find_section_end(text: str) -> tuple[int, int] | None:
-    """Return the line of whatever follows the section `datasets`, and the indentation of its entries."""
+    """Return the line number at which the YAML section `datasets` ends, and the indentation of its entries."""
     nodes: list[Any] = []
     read_yaml(text, nodes.append)
     root = nodes[-1]

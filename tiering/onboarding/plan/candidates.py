@@ -1,12 +1,15 @@
-"""What `tiering init` concludes about a table or collection: its unit, and what tiering would save.
+"""Describe the tables and collections that `tiering init` inspects, and estimate what tiering would save.
 
-- The key is a unique index that contains the time. Otherwise, and for parents and children, it is the primary key or a
-  unique index on NOT NULL columns.
-- The unit is one month, or one day if a month has more than 2 GiB. A hypertable's unit is made of whole chunks.
-- The parent is the target of a foreign key that cascades or is NOT NULL, unless it has SET NULL or SET DEFAULT, or over
-  2% of the rows were written more than a week after their parent.
+The draft policy follows these rules:
+
+- The key is a unique index that contains the time column. If there is none, and for parent and child tables, the key is
+  the primary key or a unique index on NOT NULL columns.
+- Rows are moved one month at a time, or one day at a time if a month has more than 2 GiB. A hypertable is moved in
+  whole chunks.
+- A table is the child of another if its foreign key cascades or is NOT NULL. It is not a child if the key has SET NULL
+  or SET DEFAULT, or if over 2% of its rows were written more than a week after their parent.
 - Estimates sample 32 MiB of a table, 2,000 documents, or the whole time column of a compressed hypertable. They assume
-  that children have their parent's ages.
+  that child rows are as old as their parents.
 """
 
 from __future__ import annotations
@@ -24,12 +27,12 @@ from tiering.policy.spans import subtract_span, unit_bounds
 
 AGES = (Span(months=1), Span(months=6), Span(months=12), Span(months=24))
 UNIT_BYTES_MAX = 2 * GIB
-"""The largest size of a monthly unit. A table that grows faster gets daily units."""
+"""The most data that is moved as one month. A table that grows faster is moved one day at a time."""
 
 
 @dataclass(frozen=True, slots=True)
 class CandidateFinding:
-    """Something that stands in the way of tiering, or that will change with it."""
+    """A note in the report of `tiering init`: something that blocks tiering a table, or that tiering would change."""
 
     text: str
     remedy: str = ""
@@ -38,18 +41,18 @@ class CandidateFinding:
 
 @dataclass(slots=True)
 class TieringCandidate:
-    """A table or collection, filled in as it is inspected.
+    """A table or collection that `tiering init` considers for tiering, with the results of inspecting it.
 
     Attributes:
-        kind: the policy key that names it: "table" or "collection".
-        size_bytes, data_bytes: its size with and without indexes.
-        entry: its dataset in the policy; empty if none can be drafted.
-        days: the estimated rows per day; under None, those without a time.
-        stuck_days: the days whose partitions cannot move.
-        children: the tables whose rows move with its rows.
-        profile, sizes: how its rows would be copied, and their sizes in a sample.
-        chunk_unit: the unit that fits a hypertable's chunks.
-        exports_chunks: whether they would leave whole, and be copied in compressed form.
+        kind: Either "table" or "collection".
+        size_bytes, data_bytes: The size with and without indexes.
+        entry: The proposed entry for the policy file, which is empty if none can be drafted.
+        days: The estimated number of rows per day. Rows without a timestamp are counted under None.
+        stuck_days: The days whose partitions cannot be moved.
+        children: The child tables whose rows are moved together with this table's rows.
+        profile, sizes: How the rows would be copied, and their sizes in a sample.
+        chunk_unit: For a hypertable, the length of time range that fits its chunks.
+        exports_chunks: Whether a hypertable's chunks would be moved whole, and copied in compressed form.
     """
 
     kind: str
@@ -75,13 +78,13 @@ class TieringCandidate:
 
     @property
     def is_ready(self) -> bool:
-        """Whether it can be tiered as it is."""
+        """Whether this table or collection and all its child tables can be tiered without any changes."""
         return not any(finding.is_blocking for member in self.family for finding in member.findings)
 
 
 @dataclass(frozen=True, slots=True)
 class SavingEstimate:
-    """The estimated savings and costs of tiering a candidate together with its children.
+    """The estimated savings and costs of tiering a table or collection, including its child tables.
 
     `older_bytes` maps each age in `AGES` to the size of the rows older than that.
     """
@@ -100,7 +103,7 @@ def split_words(name: str) -> list[str]:
 
 
 def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCandidate]:
-    """Remove or block candidates so that no table would be moved as part of two different parent tables.
+    """Remove or block proposed tables so that no table would be moved as the child of two different parents.
 
     A child of a blocked table may still be tiered on its own.
     """
@@ -124,7 +127,10 @@ def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCand
 
 
 def unit_length(candidate: TieringCandidate) -> Span:
-    """Choose the unit length: a month, a day if a month would be too large, or what fits a hypertable's chunks."""
+    """Choose how long a time range of rows to move at once.
+
+    This is a month, or a day if a month would be too large. For a hypertable, it is a length that fits the chunks.
+    """
     if candidate.chunk_unit:
         return candidate.chunk_unit
     months: dict[tuple[int, int], float] = {}
@@ -136,7 +142,10 @@ def unit_length(candidate: TieringCandidate) -> Span:
 
 
 def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, prices: Prices) -> SavingEstimate:
-    """Estimate what moving the units older than `after` saves. Ages count from the newest row, as in a plan."""
+    """Estimate the space and money saved by moving a table's rows older than `after` to S3.
+
+    Ages are measured from the newest row, as they are for real moves.
+    """
     days = {day: count / sum(candidate.days.values()) for day, count in candidate.days.items() if day}
     reference = min(now, max(days, default=now))
 

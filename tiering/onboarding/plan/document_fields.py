@@ -1,4 +1,7 @@
-"""Draft a collection's `fields` from the types in a sample."""
+"""Choose which fields of a MongoDB collection get their own Parquet columns, based on a sample of documents.
+
+The result is the `fields` setting of the policy file that `tiering init` drafts.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,15 @@ from tiering.model import EXACT_COLUMN, Dataset
 
 FIELDS_MAX = 40
 SHARE_MIN = 0.05
-"""The share of documents that must contain a field. This also excludes the keys of map-like subdocuments."""
+"""The fraction of documents that must contain a field for it to get its own Parquet column.
+
+This also excludes the keys of subdocuments that are used as maps.
+"""
 MEAN_BYTES_MAX = 512
-"""The largest mean size of a drafted field. The lake stores it twice: in its column and in the document."""
+"""The largest average size of a field that gets its own Parquet column.
+
+Such a field is stored twice: in its column and in the raw document.
+"""
 
 _COLUMN_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,62}")
 _IMPLICIT_COLUMNS = ("_id", "_raw", "_md5", EXACT_COLUMN)
@@ -25,12 +34,15 @@ _BSON_TYPES = {
     "date": {"date"},
     "uuid": {"uuid"},
 }
-"""The BSON types that each field type accepts, narrowest first. Anything else is drafted as `json`."""
+"""The BSON types that each column type accepts, narrowest first. A field that fits none gets the type `json`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SampledField:
-    """A path, the BSON types of its values, and the `share` of documents in which it is not null."""
+    """Statistics about one field in a sample of MongoDB documents.
+
+    They are its path, its BSON types, the fraction (`share`) of documents in which it is not null, and its mean size.
+    """
 
     path: str
     types: frozenset[str]
@@ -39,7 +51,10 @@ class SampledField:
 
 
 def draft_fields(sample: Sequence[SampledField], dataset: Dataset) -> tuple[dict[str, object], list[str]]:
-    """Return the value of `fields`, the commonest first, and the paths that it leaves out."""
+    """Choose the document fields that get their own columns, and return the policy's `fields` setting for them.
+
+    The most common fields come first. The second result lists the paths of the fields that get no column.
+    """
     taken_names = {*_IMPLICIT_COLUMNS, dataset.time_column.lower()}  # SQL ignores their case
     fields: dict[str, object] = {}
     omitted_paths = []

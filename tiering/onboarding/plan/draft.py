@@ -19,7 +19,10 @@ RESTORE_WINDOW = "35d"
 """The longest retention of automated backups that Amazon RDS and Azure Database for PostgreSQL offer."""
 WIDTH = 116
 BUDGET_GB_MIN = 10
-"""The smallest drafted `disk_budget`. A backlog that needs more gets a fifth of its need, but at least this."""
+"""The smallest `disk_budget`, in GB, that `tiering init` proposes.
+
+If the first moves need at least this much extra disk, it proposes a fifth of that space, but no less than this.
+"""
 
 _HEADER_TEMPLATE = """\
 # Drafted by `tiering init`. Keep only the datasets whose old rows your application no longer reads or changes:
@@ -43,7 +46,10 @@ datasets:"""
 
 
 def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datetime, prices: Prices) -> str:
-    """Return the policy's text. A dataset that cannot move yet is commented out, below the reasons."""
+    """Return the text of the policy file that `tiering init` proposes.
+
+    A table that cannot be tiered yet is commented out, with the reasons above it.
+    """
     section = {"currency": prices.currency, "gib_month": dict(prices.gib_month)}
     values = {"name": CLASS_NAME, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
     extra_gb = sum(estimate_saving(candidate, after, now, prices).extra_bytes for candidate in candidates) // 10**9
@@ -64,20 +70,20 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
 
 
 def trial_policy(candidate: TieringCandidate, age: Span | None = None) -> str:
-    """Return a policy of one candidate, for the parser and the checks of an installation."""
+    """Return the YAML of a minimal policy for one table or collection, so that its draft entry can be validated."""
     datasets = {member.dataset: member.entry for member in candidate.family}
     ages = {"warm_to_cold": str(age or "1d"), "retention": RETENTION}
     return dump_yaml(CLASS_NAME, ages) + dump_yaml("datasets", datasets)
 
 
 def inline_entry(candidate: TieringCandidate) -> str:
-    """Return a candidate's entry in one line."""
+    """Format the proposed policy entry for a table or collection as a single line of YAML."""
     body = yaml.safe_dump(candidate.entry, sort_keys=False, default_flow_style=True, allow_unicode=True, width=math.inf)
     return f"{candidate.dataset}: {body.strip()}"
 
 
 def dump_yaml(key: str, value: object) -> str:
-    """Write one key and its value in the style of a draft."""
+    """Format one key and its value as YAML, in the style of the policy files that `tiering init` writes."""
     return yaml.safe_dump({key: value}, sort_keys=False, default_flow_style=None, allow_unicode=True, width=WIDTH)
 
 

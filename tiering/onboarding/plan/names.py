@@ -1,7 +1,8 @@
-"""Name the datasets that `tiering init` drafts: `orders` for `public.orders`, and `acme_orders` for `acme.orders`.
+"""Choose dataset names for `tiering init`: `orders` for `public.orders`, and `acme_orders` for `acme.orders`.
 
-The ledger and the lake know rows by their dataset's name, so one table's name must not pass to another in a later
-draft. Names therefore depend on neither the order nor the size of tables, and get a hash suffix, not a counter.
+Moved rows are stored under their dataset's name, so a later draft must not give that name to another table. Names
+therefore depend on neither the order nor the size of tables, and conflicts are resolved with a hash suffix instead of a
+counter.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from tiering.policy.kinds import rules_of
 from tiering.policy.parser import NAME_LENGTH_MAX
 
 Source = tuple[str, str]
-"""A policy key and its value: ("table", "public.orders") or ("collection", "orders")."""
+"""The kind and name of a dataset's source, such as ("table", "public.orders") or ("collection", "orders")."""
 
 UNPREFIXED_SCHEMAS = ("public", "hot")
 HASH_LENGTH = 8
@@ -66,7 +67,7 @@ def _hashed_name(source: Source) -> str:
 
 
 def _split_source(source: Source) -> tuple[str, str]:
-    """Return the schema, if it belongs in the name, and the table or collection."""
+    """Split a table or collection name into (schema, name). The schema is empty if dataset names omit it."""
     kind, name = source
     schema, _, table = name.rpartition(".")
     return ("", table) if kind != "table" or schema in UNPREFIXED_SCHEMAS else (schema, table)

@@ -1,4 +1,7 @@
-"""Suggest a `subject` from the names of columns or fields. The owner decides, because an erasure deletes by it."""
+"""Suggest which column identifies a person (the policy's `subject`), based on column or field names.
+
+This is only a suggestion. The user must decide, because an erasure deletes rows by that column.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ _SUFFIXES = ("id", "uuid", "", "email")
 def suggest_subject(
     names: Iterable[str], *, is_collection: bool, fields: Iterable[Field] = ()
 ) -> Iterator[CandidateFinding]:
-    """Yield a finding for the name that most likely identifies a person, if any does."""
+    """Yield a suggestion for the column that most likely identifies a person, such as `user_id`, if there is one."""
     by_words = {"".join(split_words(name)): name for name in sorted(names)}
     likely_words = (person + suffix for person in _PEOPLE for suffix in _SUFFIXES)
     if name := next((by_words[words] for words in likely_words if words in by_words), None):

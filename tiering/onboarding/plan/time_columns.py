@@ -1,9 +1,11 @@
-"""Choose the column that gives a row's age from a sample of the data, and say when the choice is doubtful.
+"""Choose the column that determines a row's age from a sample of the data, and report doubtful choices.
 
-It is the partition column, or the best in 2,000 random rows: one that has values, follows a serial key, is indexed and
-is named for creation, in that order. Documents are searched three levels deep, and then `_id` is used. Numbers get the
-epoch unit that puts nine in ten of them between 1979 and 2255. A key that begins with a time is chosen unless an
-indexed column is as good.
+The partition column is used if there is one. Otherwise, the best column in 2,000 random rows is chosen. In order of
+importance, that column has values, increases with a serial key, is indexed, and has a name like `created_at`. A key
+that begins with a timestamp, such as a UUIDv7, is chosen unless an indexed column is as good.
+
+Documents are searched three levels deep, with `_id` as the last resort. Numbers are read as Unix times, in the unit
+that puts 90% of them between 1979 and 2255.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from tiering.model.key_axes import KeyAxis, SnowflakeAxis, UlidAxis, Uuid7Axis
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, split_words
 
 OUTLIER_SHARE = 0.02
-"""The share of sampled rows that may contradict a conclusion."""
+"""The fraction of sampled rows that may be ignored as outliers when judging a time column."""
 
 TWITTER_EPOCH = 1_288_834_974_657
 KEY_AXES: dict[TimeFormat, KeyAxis] = {
@@ -31,7 +33,10 @@ KEY_AXES: dict[TimeFormat, KeyAxis] = {
     TimeFormat.ULID_LOWERCASE: UlidAxis(is_lowercase=True),
     TimeFormat.SNOWFLAKE: SnowflakeAxis(shift=22, epoch_millis=TWITTER_EPOCH),
 }
-"""How keys are read for a draft. Snowflake IDs do not show their epoch, so the owner has to confirm it."""
+"""The decoders with which `tiering init` extracts timestamps from time-ordered keys, by key format.
+
+Snowflake IDs do not reveal their epoch, so the user has to confirm it.
+"""
 
 _HOUR = 3600
 _DAY = 86_400
@@ -45,14 +50,14 @@ _UPDATE_WORD = re.compile(r"updat|modif|^(last|latest)$")
 
 @dataclass(frozen=True)
 class TimeColumn:
-    """A column or field whose values can be read as times.
+    """A column or document field whose values can be read as timestamps, with a sample of those values.
 
     Attributes:
-        seconds: its value in each sampled row, in seconds since 1970; None where it has no time.
-        needs_zone: the values do not say in which zone they are.
-        is_indexed: an index contains it, at any position. Those of a serial key or a foreign key do not count.
-        is_identifying: a unique index contains it.
-        has_serial_key: the sample is sorted by a key of one integer, presumably the order of the inserts.
+        seconds: The value in each sampled row, in seconds since 1970, or None if the row has no timestamp.
+        needs_zone: Whether the values lack a time zone.
+        is_indexed: Whether any index contains the column. This is false for serial keys and foreign keys.
+        is_identifying: Whether a unique index contains the column.
+        has_serial_key: Whether the sample is sorted by an integer key, which presumably reflects insertion order.
     """
 
     name: str
@@ -66,24 +71,24 @@ class TimeColumn:
 
     @cached_property
     def filled_share(self) -> float:
-        """The share of the rows that have a time; 1 without rows."""
+        """The fraction of sampled rows that have a timestamp in this column, or 1 if the sample is empty."""
         return 1 - self.seconds.count(None) / max(1, len(self.seconds))
 
     @cached_property
     def follows_key(self) -> bool:
-        """Whether the times have the order of a serial key, to within a day."""
+        """Whether this column's timestamps are in the same order as the table's serial key, to within a day."""
         steps = [after - before for before, after in pairwise(filter(None, self.seconds))]
         reversals = min(sum(step < -_DAY for step in steps), sum(step > _DAY for step in steps))
         return self.has_serial_key and reversals < OUTLIER_SHARE * len(steps)
 
     @property
     def means_creation(self) -> bool:
-        """Whether it has a name like `created_at`."""
+        """Whether the column's name suggests a creation time, like `created_at`."""
         return not _CREATION_WORDS.isdisjoint(split_words(self.name))
 
     @property
     def means_update(self) -> bool:
-        """Whether it has a name like `updated_at`."""
+        """Whether the column's name suggests a modification time, like `updated_at`."""
         return _has_word(self.name, _UPDATE_WORD)
 
     @property
@@ -95,7 +100,10 @@ class TimeColumn:
 
 
 def epoch_format(values: Iterable[object]) -> TimeFormat | None:
-    """Return the format in which nine in ten numbers, apart from 0, are times between 1979 and 2255."""
+    """Guess the unit of numeric Unix timestamps, such as seconds or milliseconds, or return None if none fits.
+
+    A unit fits if it puts at least 90% of the non-zero values between the years 1979 and 2255.
+    """
     numbers = [value for value in values if isinstance(value, int | float) and value]
     for time_format, micros in MICROS_PER.items():
         if numbers and sum(3e14 <= number * micros < 9e15 for number in numbers) >= 0.9 * len(numbers):
@@ -104,9 +112,9 @@ def epoch_format(values: Iterable[object]) -> TimeFormat | None:
 
 
 def key_format(kind: Kind, values: Sequence[object]) -> TimeFormat | None:
-    """Return the ID format, such as UUIDv7, that yields a time for the largest number of a key's values.
+    """Guess which time-ordered ID format, such as UUIDv7 or ULID, a key's values have.
 
-    Return None if so few values match that this could be chance.
+    The format that yields a timestamp for the most values wins. Return None if so few match that it could be chance.
     """
     best_format = None
     best_count = OUTLIER_SHARE * len(values)
@@ -158,7 +166,10 @@ def shortlist_fields(fields: Sequence[TimeColumn]) -> list[TimeColumn]:
 
 
 def rank_time_columns(columns: Iterable[TimeColumn]) -> list[TimeColumn]:
-    """Order the columns by how likely they give a row's age. Those that cannot are left out."""
+    """Sort columns so that the one most likely to hold a row's creation time comes first.
+
+    Unsuitable columns, such as `expires_at`, are left out.
+    """
     age_columns = [
         column
         for column in columns
@@ -184,7 +195,7 @@ def rank_time_columns(columns: Iterable[TimeColumn]) -> list[TimeColumn]:
 
 
 def find_doubt(ranked_columns: Sequence[TimeColumn]) -> str | None:
-    """Return why the first column may not give a row's age, or None if the sample supports it."""
+    """Return a reason to doubt that the top-ranked column holds a row's creation time, or None if there is none."""
     chosen, *others = ranked_columns
     if chosen.format is TimeFormat.SNOWFLAKE:
         return "it looks like a snowflake ID, whose epoch is unknown"
@@ -204,9 +215,9 @@ def find_doubt(ranked_columns: Sequence[TimeColumn]) -> str | None:
 
 
 def is_written_later(time_pairs: Collection[tuple[float, float]]) -> bool:
-    """Return whether rows are written long after those that they refer to, given the times of both.
+    """Return whether child rows are written long after their parent rows, given (child time, parent time) pairs.
 
-    Long is a week, or in a young database a tenth of its history.
+    "Long" means over a week, or in a young database over a tenth of its history.
     """
     times = [time for time, _ in time_pairs]
     history_seconds = max(times, default=0) - min(times, default=0)
@@ -215,7 +226,7 @@ def is_written_later(time_pairs: Collection[tuple[float, float]]) -> bool:
 
 
 def time_entry(time: TimeColumn, zone: str) -> dict[str, object]:
-    """Return the policy keys for a time column."""
+    """Return the policy file settings, such as `time_column` and `time_zone`, that describe a time column."""
     entry: dict[str, object] = {"time_column": time.name}
     if time.format is not TimeFormat.DATE:
         entry["time_format"] = str(time.format)
@@ -227,7 +238,7 @@ def time_entry(time: TimeColumn, zone: str) -> dict[str, object]:
 
 
 def time_findings(candidate: TieringCandidate, time: TimeColumn, zone: str) -> Iterator[CandidateFinding]:
-    """Say what the owner should know about the chosen time."""
+    """Yield warnings about the chosen time column, such as a missing time zone or rows without a timestamp."""
     if time.needs_zone:
         remedy = "Change `time_zone` if that is wrong."
         yield CandidateFinding(f"{time.name} has no time zone; the draft says {zone}", remedy)

@@ -62,7 +62,10 @@ _DEPENDENTS = f"""
 
 
 def own_names_pattern(datasets: Collection[str], foreign_names: Collection[str]) -> str:
-    """Return a regular expression for the qualified names of our objects. Dataset names need no escaping."""
+    """Return a regular expression that matches the qualified names of the PostgreSQL objects that Tiering created.
+
+    `foreign_names` are the user's objects with similar names, which must not match. Dataset names need no escaping.
+    """
     name = f"({'|'.join(datasets)})"
     foreign = "|".join(map(re.escape, foreign_names))
     live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|{'|'.join(LIVE_FUNCTIONS)})"
@@ -84,7 +87,10 @@ def drop_slot(connection: Connection, slot: str) -> None:
 
 
 def list_foreign_objects(connection: Connection) -> list[str]:
-    """List the owner's objects in the schema `tiering`, where a role of that name may have created them."""
+    """List the objects in the schema `tiering` that the user created, and Tiering did not.
+
+    A database role named `tiering` creates its objects in that schema by default.
+    """
     scripts = " ".join(file.read_text("utf-8") for file in files(tiering.sql).iterdir() if file.name.endswith(".sql"))
     known_names = re.findall(r"tiering\.(\w+)", scripts)
     return [name for (name,) in fetch(connection, _FOREIGN_OBJECTS, (known_names, _NOT_IN_SCRIPTS))]
@@ -98,7 +104,7 @@ def list_dependents(connection: Connection, own_pattern: str) -> list[str]:
 
 
 def drop_late_table(connection: Connection, dataset: str) -> None:
-    """Drop the table of late rows that Tiering created for a dataset, unless it still contains rows."""
+    """Drop the table `hot.<dataset>_late`, which holds rows written to already moved time ranges, if it is empty."""
     late = f"hot.{dataset}_late"
     if partitions.relation_exists(connection, late):
         parent = partitions.parent_table(connection, late)
@@ -108,7 +114,7 @@ def drop_late_table(connection: Connection, dataset: str) -> None:
 
 
 def list_triggers(connection: Connection) -> list[tuple[str, list[str]]]:
-    """List the application's partitions that have our triggers, each with their names."""
+    """List the application's tables and partitions that have Tiering's triggers, each with the triggers' names."""
     statement = """SELECT nspname || '.' || relname, array_agg(tgname::text) FROM pg_trigger
                    JOIN pg_class c ON c.oid = tgrelid JOIN pg_namespace n ON n.oid = relnamespace
                    WHERE starts_with(tgname, %s) AND tgparentid = 0 GROUP BY 1 ORDER BY 1"""
@@ -116,24 +122,24 @@ def list_triggers(connection: Connection) -> list[tuple[str, list[str]]]:
 
 
 def drop_triggers(connection: Connection, table: str, names: Collection[str]) -> None:
-    """Drop triggers, without making the table's users wait."""
+    """Drop the named triggers from a table. The wait for the lock is kept short, so as not to block other sessions."""
     lock_briefly(connection, table)
     for name in names:
         execute_format(connection, "DROP TRIGGER {} ON {}", sql.Identifier(name), table)
 
 
 def list_relations(connection: Connection, own_pattern: str) -> list[tuple[str, bool]]:
-    """List our views and then our tables outside the ledger, each with whether it is a view."""
+    """List the views and tables that Tiering created outside its metadata schema, as (name, is_view), views first."""
     return fetch(connection, _RELATIONS, (own_pattern,))
 
 
 def drop_relation(connection: Connection, name: str, is_view: bool) -> None:
-    """Drop one of our views or tables."""
+    """Drop a view or table that Tiering created, if it exists."""
     execute_format(connection, "DROP VIEW IF EXISTS {}" if is_view else "DROP TABLE IF EXISTS {}", name)
 
 
 def drop_schemas(connection: Connection, own_pattern: str) -> list[str]:
-    """Drop Tiering's functions and schemas, including the ledger.
+    """Drop Tiering's functions and schemas, including its metadata tables.
 
     Return the schemas that are kept because they belong to the user or are not empty.
     """
@@ -156,7 +162,7 @@ def drop_schemas(connection: Connection, own_pattern: str) -> list[str]:
 
 
 def drop_own_indexes(server: MongoDatabase, collection: str) -> None:
-    """Drop our indexes on a collection of the application."""
+    """Drop the indexes that Tiering created on one of the application's MongoDB collections."""
     if collection in server.collections():  # a view has no indexes to list
         for index in filter(is_own, server.indexes(collection)):
             with map_errors("drop an index of", collection):

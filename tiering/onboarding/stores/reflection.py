@@ -70,7 +70,7 @@ _VIEWS = f"""{TREE}, readers (id) AS (
 
 @dataclass(frozen=True, slots=True)
 class TableIndex:
-    """An index. A plain one is valid, and has neither a condition nor an expression."""
+    """A PostgreSQL index. `is_plain` means that it is valid, and is neither a partial nor an expression index."""
 
     name: str
     columns: list[str]
@@ -80,7 +80,10 @@ class TableIndex:
 
 @dataclass(frozen=True, slots=True)
 class TableReference:
-    """A foreign key from `columns`, which are NOT NULL if `is_required`, to the `referenced` ones of `parent`."""
+    """A foreign key from a table's `columns` to the columns `referenced` of the table `parent`.
+
+    `is_required` is true if all of `columns` are NOT NULL.
+    """
 
     parent: str
     columns: list[str]
@@ -104,7 +107,10 @@ class TableKeys:
 
 
 class DatabaseReflection:
-    """One database. Each statement is a transaction of its own, so no lock is held for long."""
+    """Reads the schema of a PostgreSQL database and samples its tables, for `tiering init`.
+
+    Each statement runs in its own transaction, so no lock is held for long.
+    """
 
     def __init__(self, server: Postgres, connection: Connection, inspector: sqlalchemy.Inspector) -> None:
         self.server = server
@@ -124,7 +130,10 @@ class DatabaseReflection:
                 self.tables[name].size_bytes = self.tables[name].data_bytes = size
 
     def find_root_table(self, name: str) -> tuple[str, bool] | None:
-        """Return the owner's topmost table that a table inherits from, and whether it does so as a partition."""
+        """Find the top-level table of which the table `name` is a partition or an inheritance child.
+
+        Return (top-level table, whether `name` is a partition), or None if there is no such table.
+        """
         statement = """WITH RECURSIVE ancestors (id, is_partition) AS (
                            SELECT c.oid, relispartition FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                            WHERE %s IN (relname::text, nspname || '.' || relname)
@@ -138,7 +147,7 @@ class DatabaseReflection:
         return None
 
     def read_keys(self, table: str) -> TableKeys:
-        """Reflect a table's keys."""
+        """Read a table's primary key, indexes and foreign keys from the catalog."""
         schema, name = table.split(".", 1)
         with _unwrap_driver_errors():
             foreign_keys = self._inspector.get_foreign_keys(name, schema, postgresql_ignore_search_path=True)
@@ -185,7 +194,7 @@ class DatabaseReflection:
         return bool(fetch_value(self.connection, statement, table.split(".", 1)))
 
     def partition_column(self, table: str) -> str | None:
-        """Return the column by whose ranges a table is divided into partitions or chunks."""
+        """Return the column by which a table or hypertable is range-partitioned, or None if it is not."""
         return self._dimensions.get(table) or partitions.partition_column(self.connection, table)
 
     def time_columns(self, table: str) -> list[TimeColumn]:
@@ -225,7 +234,10 @@ class DatabaseReflection:
         return [name for (name,) in fetch(self.connection, _VIEWS, {"table": partitions.regclass(table)})]
 
     def count_days(self, dataset: Dataset) -> dict[datetime | None, float]:
-        """Estimate the rows per day from a sample of pages. Compressed chunks cannot be sampled, and are read."""
+        """Estimate a table's number of rows per day from a sample of its pages.
+
+        A compressed hypertable cannot be sampled, so its whole time column is read.
+        """
         sample, fraction = self._sample_clause(dataset.table)
         day = times.period_start(sql.Identifier(dataset.time_column), dataset)
         statement = sql.SQL("SELECT CASE WHEN {} THEN {} END, count(*) FROM {} {} GROUP BY 1")
@@ -235,7 +247,10 @@ class DatabaseReflection:
         return {at: count / fraction for at, count in rows}
 
     def _sample_clause(self, table: str) -> tuple[sql.Composable, float]:
-        """Return the clause that selects `SAMPLE_BYTES` of a table's pages, and their share of all pages."""
+        """Return a TABLESAMPLE clause that reads about `SAMPLE_BYTES` of a table, and the fraction that it samples.
+
+        The clause is empty for a small or compressed table.
+        """
         size_query = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
         size = fetch_value(self.connection, size_query, {"table": partitions.regclass(table)})
         if table in self._compressed or size <= SAMPLE_BYTES:
@@ -244,7 +259,10 @@ class DatabaseReflection:
         return sql.SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE (0)").format(sql.Literal(100 * fraction)), fraction
 
     def _sampled_rows(self, table: str) -> sql.Composable:
-        """Return a subquery of `SAMPLE_ROWS` rows, the same in every run. Compressed rows have no `ctid`."""
+        """Return a SQL subquery that selects a repeatable sample of `SAMPLE_ROWS` rows from a table.
+
+        The rows are shuffled by `ctid`, except in a compressed hypertable, whose rows have none.
+        """
         order = sql.SQL("" if table in self._compressed else "ORDER BY hashtid(ctid)")
         sample, _ = self._sample_clause(table)
         subquery = sql.SQL("(SELECT * FROM {} {} {} LIMIT {})")

@@ -21,13 +21,13 @@ from tiering.stores.mongo.errors import map_errors
 SAMPLE_SIZE = 2000
 _DEPTH_MAX = 3
 _NESTED_FIELDS_MAX = 32
-"""These bound the sample's size, because a subdocument can be a map with any number of keys."""
+"""The most fields that are sampled from one subdocument, which could be a map with any number of keys."""
 _TIME_CHARACTERS_MAX = 40
 _PATHS_MAX = 200
 
 
 def list_collections(server: MongoDatabase, named: Collection[str]) -> list[TieringCandidate]:
-    """List the application's collections with their sizes, and the views that are `named`."""
+    """List the application's MongoDB collections with their sizes. Views are included only if they are in `named`."""
     candidates = []
     for name in (name for name in server.collections() if not looks_like_ours(server, name)):
         with map_errors("measure", name):
@@ -50,7 +50,7 @@ def list_options(server: MongoDatabase) -> dict[str, dict[str, Any]]:
 
 
 def sample_documents(collection: MongoCollection[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Read random documents, each as the paths and values of the fields that could be a time."""
+    """Read random documents from a collection, keeping only the fields that could be timestamps, keyed by path."""
     fields = _possible_times("$$ROOT", _DEPTH_MAX)
     pipeline: list[Any] = [{"$sample": {"size": SAMPLE_SIZE}}, {"$project": {"fields": fields}}]
     with map_errors("sample", collection.name):
@@ -74,7 +74,10 @@ def infer_time_field(collection: MongoCollection[dict[str, Any]], stated_name: s
 
 
 def sample_fields(server: MongoDatabase, collection: str) -> list[SampledField]:
-    """Describe the commonest fields of random documents and of their direct subdocuments. The server does the work."""
+    """Return the types, frequency and mean size of the most common fields in a random sample of a collection.
+
+    Fields of direct subdocuments are included. MongoDB computes the statistics, so no documents are transferred.
+    """
     kind = {"$type": "$field.v"}
     member = {"k": {"$concat": ["$field.k", ".", "$$this.k"]}, "v": "$$this.v", "name": "$$this.k"}
     members = {"$map": {"input": {"$slice": [{"$objectToArray": "$field.v"}, _NESTED_FIELDS_MAX]}, "in": member}}
