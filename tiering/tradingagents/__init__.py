@@ -1,13 +1,15 @@
-"""Support for the application TradingAgents-CN ("the platform"). Tiering's core calls only hooks.py.
+"""Support for the application TradingAgents-CN, which the code also calls "the platform".
 
-The platform keeps its data in MongoDB, and runs unchanged. Read the parts in this order:
+TradingAgents-CN keeps its data in MongoDB, and needs no changes to work with Tiering. Tiering's core calls this package
+only through hooks.py. Read the parts in this order:
 
-- originals/ saves each of its documents byte for byte, in the table dataset `originals`.
-- adoption/ converts the documents into the shipped datasets: `tiering adopt`.
-- gateway/ is a MongoDB proxy that replaces old documents with stubs, and recalls them on demand: `tiering gateway`.
-- stubs/ checks that every stub still has its originals, which are the only copy of a trimmed document.
-- seed/ generates sample data for the shipped datasets: `tiering seed`.
+- originals/ saves an exact copy of each document in the dataset `originals`.
+- adoption/ converts the documents into Tiering's built-in datasets (`tiering adopt`).
+- gateway/ is a MongoDB proxy that removes old documents from MongoDB and puts them back when a query needs them
+  (`tiering gateway`). A small record, called a stub, stands in for each group of removed documents.
+- stubs/ checks that every removed document still has its saved copy, which is the only copy left.
+- seed/ generates sample data for the built-in datasets (`tiering seed`).
 
-`tiering.policy.trading_names` lists the datasets and columns that the engine treats specially. Cache keys, trading
-calendars and warming are part of the client, `tiering.access`.
+`tiering.policy.trading_names` lists the datasets and columns that Tiering treats specially. Cache keys, trading
+calendars and cache warming are part of the client, `tiering.access`.
 """

@@ -1,4 +1,4 @@
-"""Select rows of the dataset `originals` from all tiers, in little memory."""
+"""Query the saved copies of MongoDB documents (the dataset `originals`) in all tiers, using little memory."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ VERSION = "coalesce(digest, version)"
 
 
 class BytewiseBound(BoundFilter):
-    """A bound on text that PostgreSQL evaluates as DuckDB does, whatever the column's collation."""
+    """A filter on a text column that compares bytewise in PostgreSQL, as DuckDB does, whatever the collation."""
 
     def as_sql(self, collation: str = "C") -> sql.Composable:
-        """Return the condition for PostgreSQL."""
+        """Return this filter as a PostgreSQL condition that uses the bytewise collation "C" by default."""
         return super().as_sql(collation)
 
 
@@ -40,10 +40,10 @@ def select_rows(
     clauses: str = "",
     has_hidden: bool = False,
 ) -> Iterator[tuple[Any, ...]]:
-    """Select rows within bounds. `among` is an expression and the values that it may have, if there are any.
+    """Run a SELECT over a dataset in all tiers, and yield the rows that satisfy the filters `bounds`.
 
-    `clauses` is SQL that follows the last condition. `has_hidden` adds the rows that were overwritten after their
-    time range had left the hot tier.
+    `among` is an optional further filter: a SQL expression and its allowed values. `clauses` is SQL to append after the
+    last condition. `has_hidden` includes the old versions of rows that were overwritten after they had been moved.
     """
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in select_list)
     scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now, is_piecewise=has_hidden)

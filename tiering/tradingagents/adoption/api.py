@@ -1,8 +1,7 @@
-"""The steps of `tiering adopt`, which migrates TradingAgents-CN ("the platform") into Tiering's datasets.
+"""Implement the `tiering adopt` commands, which migrate the data of TradingAgents-CN into Tiering.
 
-The steps are copy, follow, verify, restore, switch over and switch back.
-
-Only a restore writes to the platform's database. Every step can be killed and run again.
+The commands copy the data, keep copying new changes, verify the copy, restore the source, switch over to Tiering, and
+switch back. Only a restore writes to the TradingAgents-CN database. Every command can be killed and run again.
 """
 
 from __future__ import annotations
@@ -50,19 +49,19 @@ log = logging.getLogger(__name__)
 
 SLICE_LIMITS = SliceLimits()
 UNUSED_DAYS = 30
-"""How long superseded confidential documents are kept if the policy has no backups."""
+"""The number of days for which outdated encrypted documents are kept, if the policy defines no backups."""
 
 
 @dataclass(frozen=True, slots=True)
 class FollowRound:
-    """The result of one round of following, which copies the platform's changes since the previous round.
+    """The result of one incremental copy (a round) of the changes in the TradingAgents-CN database.
 
     Attributes:
-        deleted: documents deleted in the source, by collection. Their rows are kept.
-        behind: documents that the platform has written since the round started.
-        originals: the counts of saved original documents, or None if the policy does not save them.
-        question: what the operator has to decide about the platform's databases.
-        unexamined: the collections that this round skipped, or compared only in part. `behind` leaves them out.
+        deleted: The number of documents deleted in the source, by collection. Tiering keeps their rows.
+        behind: The number of documents that TradingAgents-CN has written since this copy started.
+        originals: The counts of documents that were saved unchanged, or None if the policy does not save them.
+        question: A message if the operator must decide which database TradingAgents-CN uses.
+        unexamined: The collections that were skipped or only partly compared, and that `behind` does not cover.
     """
 
     number: int
@@ -76,11 +75,11 @@ class FollowRound:
 
     @property
     def written(self) -> int:
-        """The total of rows and documents written."""
+        """The total number of rows and documents that this incremental copy wrote."""
         return sum(result.written for result in self.datasets)
 
     def __str__(self) -> str:
-        """Summarise the round in one line."""
+        """Summarise in one line what was copied, and how far the copy lags behind the source."""
         written = (
             ", ".join(f"{result.dataset} {result.written:,}" for result in self.datasets if result.written)
             or "nothing new"
@@ -103,7 +102,7 @@ class FollowRound:
 
 
 def install_targets(stores: Stores, datasets: Collection[str] = DATASET_OF.values()) -> None:
-    """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist.
+    """Create the schemas and tables that a migration from TradingAgents-CN needs, unless they exist.
 
     Raises:
         BadArgument: the policy lacks one of the datasets.
@@ -119,13 +118,14 @@ def install_targets(stores: Stores, datasets: Collection[str] = DATASET_OF.value
 def copy(
     stores: Stores, platform: PlatformServer, progress: Progress, *, is_replaced: bool = False, live: str = ""
 ) -> Result:
-    """Copy everything that is missing or has changed in the source. Idempotent, so a rerun resumes a killed copy.
+    """Copy all new and changed documents from TradingAgents-CN into Tiering. Running it again resumes a killed copy.
 
-    `live` names the database that has the platform's users, also for all later rounds.
+    `live` names the database that has the application's current users. That choice is remembered for later copies.
 
     Raises:
-        BadArgument: that database has no users.
-        PermanentError: the switchover is done, or the source is another database and not `is_replaced`.
+        BadArgument: The database `live` has no users.
+        PermanentError: The switchover to Tiering is already done, or the source is not the database that was copied
+            before and `is_replaced` is false.
     """
     with ledger.lock_for_writing(stores):
         previous_roles = discover_databases(stores, platform, live, is_replaced=is_replaced)
@@ -139,7 +139,7 @@ def copy(
 
 
 def verify(stores: Stores, platform: PlatformServer, progress: Progress) -> Result:
-    """Compare the platform's database with the datasets, in every tier. Writes nothing."""
+    """Compare the TradingAgents-CN database with Tiering's copy in all tiers, without writing anything."""
     require_trading_datasets(stores.policies, DATASET_OF.values(), "compare TradingAgents-CN")
     discover_databases(stores, platform)
     return _run_full_pass(stores, platform, progress, PassScope(is_dry=True))
@@ -164,7 +164,10 @@ def _run_full_pass(stores: Stores, platform: PlatformServer, progress: Progress,
 def restore(
     stores: Stores, target: PlatformServer, now: datetime, progress: Progress, at: datetime | None = None
 ) -> list[originals_restore.RestoredCollection]:
-    """Rebuild the platform's databases on an empty server. Raises like `originals.restore`."""
+    """Rebuild the TradingAgents-CN databases on an empty MongoDB server from Tiering's saved documents.
+
+    The errors are the same as for `originals.restore`.
+    """
     store = Originals(stores)
     roles = ledger.read_roles(stores) or DatabaseRoles()
     # MONGODB_DATABASE may be only the base of the name that the platform uses.
@@ -179,7 +182,7 @@ def restore(
 
 
 def follow_if_possible(stores: Stores, platform: PlatformServer, progress: Progress) -> FollowRound | str:
-    """Copy the platform's latest changes for a scheduled run, or return the reason for skipping the run."""
+    """Copy the latest changes from TradingAgents-CN for a scheduled run, or return why the run is skipped."""
     install_targets(stores)
     if ledger.read_cutover(stores):
         return "the cutover is done, so the platform is no longer followed"
@@ -192,19 +195,20 @@ def follow_if_possible(stores: Stores, platform: PlatformServer, progress: Progr
 def follow_once(
     stores: Stores, platform: PlatformServer, progress: Progress, limits: SliceLimits = SLICE_LIMITS
 ) -> FollowRound:
-    """Copy what the platform has written since the last round. The first round copies everything that is missing.
+    """Copy what TradingAgents-CN has written since the previous call. The first call copies everything missing.
 
-    The source has no change streams, so inserts are found by `_id` and updates by the platform's timestamp fields.
-    Both scans overlap the previous round, because writes arrive out of order and clocks differ. A collection that has
-    lost documents or gained old ones is compared, and so is one dataset every `ROUNDS_PER_COMPARISON` rounds, which
-    finds updates without a timestamp. A large or trimmed collection is compared in slices, over several rounds if
-    need be. Collections without reliable timestamps are followed as stores/newest.py describes. Deletions are marked
-    but not applied.
+    The source has no change streams, so inserts are found by `_id` and updates by timestamp fields. Both scans overlap
+    the previous call, because writes arrive out of order and clocks differ. stores/newest.py handles collections
+    without reliable timestamps. Deleted documents are marked, but Tiering keeps their rows.
 
-    The watermarks are saved after the last write and writes are idempotent, so a killed round is simply repeated.
+    A collection is compared in full if it has lost documents or gained old ones. Every `ROUNDS_PER_COMPARISON` calls,
+    one dataset is also compared in full, to find updates that left no timestamp. Such a comparison is split into parts,
+    over several calls if necessary, if the collection is large or the gateway has removed documents from it.
+
+    Progress is saved after the last write, and writes are idempotent, so a killed call is simply repeated.
 
     Raises:
-        PermanentError: the switchover is done.
+        PermanentError: The switchover to Tiering is already done.
     """
     with ledger.lock_for_writing(stores):
         began = server_time(stores.warm)
@@ -241,9 +245,10 @@ def follow_once(
 
 
 def _expire_originals(stores: Stores, platform: PlatformServer, cycle: int, now: datetime) -> None:
-    """Delete unused confidential objects, and outdated document versions in one time range of `originals`.
+    """Delete unused files of encrypted documents, and outdated versions of the saved documents.
 
-    `cycle` selects the time range, so that successive cycles visit every range.
+    Each call deletes outdated versions in only one time range. `cycle` selects that range, so that successive calls
+    visit every range.
     """
     store = Originals(stores)
     discard_unused(store, timedelta(days=backup_retention_days(Path(stores.policies.file)) or UNUSED_DAYS), now)
@@ -257,13 +262,15 @@ def _expire_originals(stores: Stores, platform: PlatformServer, cycle: int, now:
 def switch(
     stores: Stores, platform: PlatformServer, now: datetime, progress: Progress
 ) -> tuple[CutoverRecord, list[ComparisonResult]]:
-    """Switch over from a stopped platform: run a final copy, compare everything, and record the time.
+    """Switch over from TradingAgents-CN to Tiering: run a final copy, verify everything, and record the time.
 
-    A second call returns the recorded switchover. The operator stops the platform and redirects the applications.
+    The operator must stop TradingAgents-CN first, and redirect the applications afterwards. A second call returns the
+    recorded switchover.
 
     Raises:
-        PermanentError: the platform is still writing, has written since the switchover, or has an undecided database.
-        VerificationError: rows are missing or different.
+        PermanentError: TradingAgents-CN is still writing or has written since the switchover, or it is unclear which
+            database it uses.
+        VerificationError: Rows are missing or different.
     """
     cutover = ledger.read_cutover(stores)
     discover_databases(stores, platform)
@@ -296,14 +303,14 @@ def switch(
 
 
 def undo_switchover(stores: Stores, platform: PlatformServer) -> tuple[CutoverRecord, dict[str, int]]:
-    """Undo the switchover. The source was never modified, so the platform can simply be restarted.
+    """Undo the switchover to Tiering, so that TradingAgents-CN can be restarted on its unchanged database.
 
     Returns:
-        The switchover, and for each dataset the number of new rows dated after it. They are kept here, but the
-        platform does not have them.
+        The record of the switchover, and each dataset's number of new rows dated after it. Tiering keeps those rows,
+        but TradingAgents-CN does not have them.
 
     Raises:
-        PermanentError: there has been no switchover.
+        PermanentError: There has been no switchover.
     """
     cutover = ledger.read_cutover(stores)
     if cutover is None:
@@ -332,7 +339,7 @@ def _rows_since(stores: Stores, name: str, at: datetime) -> int:
 
 
 def _collection_digests(platform: PlatformServer, progress: Progress) -> dict[str, str]:
-    """Hash every collection that a running platform writes to."""
+    """Hash each collection that TradingAgents-CN writes to, so that later writes can be detected."""
     names = sorted({stats.name for stats in platform.collections() if is_watched(stats.name)})
     digests = {}
     for name in names:

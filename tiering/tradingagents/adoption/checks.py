@@ -1,15 +1,15 @@
-"""Plausibility checks of the data migrated from TradingAgents-CN, which detect wrong conversion rules.
+"""Check that the data migrated from TradingAgents-CN is plausible, in order to detect wrong conversion rules.
 
-The comparison in sync.py converts the source again, so it cannot notice a wrong rule. Nothing here uses a converter.
+The comparison in sync.py uses the same converters as the copy, so it cannot notice a wrong rule. These checks use no
+converter. They report the following:
 
-A finding is one of these:
-- A database may be the platform's, and the operator has not decided.
-- For a share's newest daily bar, amount / (volume * close) is below 1/5, or above 5 although it was fetched within two
-  weeks.
-- Two vendors' volumes for one share and day differ more than fiftyfold.
-- A publication is up to eight hours after the time in the `_id`, or a creation is eight hours from it.
-- One title is stored twice for a share, eight hours apart to the second.
-- A Hong Kong code has become another code.
+- The operator has not decided whether a database belongs to TradingAgents-CN.
+- For a stock's newest daily price bar, amount / (volume * close) is below 1/5. A ratio above 5 is reported too, if the
+  bar was fetched within two weeks.
+- Two vendors' volumes for the same stock and day differ more than fiftyfold.
+- A publication time is up to eight hours after the time in the `_id`, or a creation time is eight hours from it.
+- The same title is stored twice for a stock, exactly eight hours apart.
+- The conversion has changed a Hong Kong stock code.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ MEMORY = "256MB"
 EXAMPLES = 3
 RATIO_MAX = 5
 VENDORS_RATIO_MAX = 50
-"""Ratios above these limits suggest a wrong unit of measurement.
+"""The largest plausible ratio between the trading volumes that two vendors report for one stock and day.
 
-A wrong unit changes the average price at least tenfold, and the volume a hundredfold.
+Higher ratios here or in `RATIO_MAX` suggest a wrong unit of measurement, which changes the volume a hundredfold and the
+average price at least tenfold.
 """
 
 UNADJUSTED_FOR = timedelta(days=14)
@@ -58,7 +59,7 @@ DISAGREEING_BARS = f"""
     ) GROUP BY symbol"""
 
 SAVED_AT = "CASE WHEN length(_id) = 24 THEN TRY_CAST('0x' || left(_id, 8) AS BIGINT) END"
-"""The Unix time in an ObjectId, which no time zone affects."""
+"""A SQL expression that extracts the Unix creation time from an ObjectId in `_id`. No time zone affects it."""
 
 DOUBLED_ARTICLES = """
     SELECT DISTINCT title FROM (
@@ -73,7 +74,7 @@ Times on a whole minute are ignored, because bulletins repeat their title at fix
 
 @dataclass(frozen=True, slots=True)
 class FailedCheck:
-    """A check that failed, for `count` shares or documents."""
+    """A failed plausibility check of migrated data. `count` is the number of affected stocks or documents."""
 
     dataset: str
     problem: str
@@ -132,9 +133,9 @@ def _vendor_disagreements(stores: Stores, source: DocumentSource) -> Iterator[st
 def _with_write_times(
     source: DocumentSource, rows: list[dict[str, Any]]
 ) -> Iterator[tuple[dict[str, Any], dict[str, datetime]]]:
-    """Pair each row with the time at which each vendor's bars for its symbol were last written.
+    """Pair each row with the times at which TradingAgents-CN last wrote each vendor's price bars for its symbol.
 
-    Rows are omitted if the platform has no such time for their symbol.
+    Rows are omitted if there is no such time for their symbol.
     """
     write_times: dict[str, dict[str, datetime]] = {row["symbol"]: {} for row in rows}
     fields = dict.fromkeys(("symbol", "data_source", "updated_at"), 1)

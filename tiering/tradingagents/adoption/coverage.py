@@ -1,4 +1,4 @@
-"""Describe how each collection of TradingAgents-CN is kept, so that a verdict shows what it leaves out."""
+"""Report how Tiering stores each TradingAgents-CN collection, and which collections a verification skips."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from tiering.tradingagents.originals.store import Originals, has_originals
 
 @dataclass(frozen=True, slots=True)
 class CollectionCoverage:
-    """What Tiering does with one collection.
+    """How Tiering stores one TradingAgents-CN collection, and whether the copy can be queried and verified.
 
     Attributes:
-        collection: `database.collection`.
-        kept: "history" or "current state", perhaps encrypted, or why there is no copy.
-        time: The field that dates its documents, with its format, and whether that was inferred.
-        tables: The names under which `tiering query` reads it; empty if it cannot be queried.
-        is_compared: Whether `tiering adopt verify` compares its documents with Tiering's copy.
+        collection: The collection's name, as `database.collection`.
+        kept: "history" or "current state", possibly with "encrypted", or else the reason why there is no copy.
+        time: The documents' timestamp field, with its format and whether it was inferred.
+        tables: The table names under which `tiering query` can read the collection, if any.
+        is_compared: Whether `tiering adopt verify` compares the collection with Tiering's copy.
     """
 
     collection: str
@@ -35,7 +35,7 @@ class CollectionCoverage:
 
 
 def report_coverage(stores: Stores, platform: PlatformServer) -> list[CollectionCoverage]:
-    """Describe each collection that has documents, as the last copy or round has recorded it."""
+    """Describe how Tiering stores each non-empty TradingAgents-CN collection, as of the last copy."""
     is_saved = has_originals(stores.policies)
     has_key = is_saved and Originals(stores).confidential.vault is not None
     records = ledger.read_layouts(stores) if is_saved else {}

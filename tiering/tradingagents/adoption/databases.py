@@ -17,8 +17,8 @@ from tiering.tradingagents.adoption.stores.mongo import PlatformServer
 class DatabaseReport:
     """The status of one TradingAgents-CN database, as reported to the operator.
 
-    `kept` says whether Tiering saves its original documents. `leftovers` lists the stale collections that remain from
-    the platform's own migration between databases.
+    `kept` says whether Tiering saves unchanged copies of its documents. `leftovers` lists the stale collections that
+    remain from when TradingAgents-CN migrated itself to another database.
     """
 
     database: str
@@ -30,9 +30,10 @@ class DatabaseReport:
 def discover_databases(
     stores: Stores, platform: PlatformServer, choice: str = "", *, is_replaced: bool = False
 ) -> DatabaseRoles:
-    """Update `platform.roles` from the server's current databases, and return the previously recorded roles.
+    """Find out which databases TradingAgents-CN now uses, and store the result in `platform.roles`.
 
-    The caller records the new roles after its pass, so that a refused or killed pass changes none.
+    Return the roles that were recorded before. The caller records the new roles only after a successful copy, so that a
+    failed or killed copy changes nothing.
     """
     previous = ledger.read_roles(stores)
     if previous is None:
@@ -46,7 +47,7 @@ def discover_databases(
 
 
 def report_databases(platform: PlatformServer) -> list[DatabaseReport]:
-    """Describe the databases that were last discovered."""
+    """Describe each TradingAgents-CN database that `discover_databases` found, for display to the operator."""
     roles = platform.roles
     leftovers = [s for s in platform.collections() if roles.is_leftover(s.database, s.name, platform.is_behind_main)]
     reports = []
@@ -57,7 +58,7 @@ def report_databases(platform: PlatformServer) -> list[DatabaseReport]:
 
 
 def undecided_databases(stores: Stores) -> list[str]:
-    """List the databases that may be the platform's live database, and that the operator must decide about.
+    """List the databases that TradingAgents-CN may be using, and about which the operator must decide.
 
     The list reflects the roles that the last copy recorded.
     """

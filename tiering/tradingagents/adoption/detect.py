@@ -16,13 +16,13 @@ from tiering.ingest import map_file_errors, open_decompressed
 from tiering.tradingagents.adoption.plan.routes import BARS, DATASET_OF
 
 MANY = "*"
-"""Stands for the collection name of a file that contains several collections."""
+"""The placeholder that is used instead of a collection name for an export file with several collections."""
 
 HEADS = ("export_info", "backup_id")
-"""The first key of the platform's export and backup files, which contain several collections."""
+"""The first JSON keys that identify a TradingAgents-CN export or backup file with several collections."""
 
 TABLES = ("index_bars", "financial_statements", "audit_log", "user_activity")
-"""Datasets whose JSON input is read as plain rows, unless the file is identified as a platform export."""
+"""The datasets for which a JSON file is read as plain rows, unless it is clearly a TradingAgents-CN export."""
 
 
 HEAD_BYTES = 1 << 12
@@ -30,10 +30,12 @@ _HEAD = re.compile(r'\s*\{\s*"([^"]+)"\s*:\s*(\[)?')
 
 
 def collections_in(paths: Sequence[Path], dataset: str, kind: str) -> dict[Path, str]:
-    """Map each file that is a platform export to its collection. The result is empty if all files are plain tables.
+    """Map each file that is a TradingAgents-CN export to the collection it contains.
+
+    The result is empty if all files contain plain rows.
 
     Raises:
-        BadArgument: exports and tables are mixed, or the collection of an export is ambiguous.
+        BadArgument: Exports are mixed with plain files, or the collection of an export is ambiguous.
     """
     by_path = {path: _collection_in(path, dataset, kind) for path in paths}
     if any(by_path.values()) and (tables := [path.name for path, collection in by_path.items() if not collection]):
@@ -61,10 +63,12 @@ def _collection_in(path: Path, dataset: str, kind: str) -> str:
 
 
 def collection_named(stem: str, dataset: str, kind: str) -> str:
-    """Identify a file's collection by `--source-kind`, file name or target dataset. Empty for a plain table.
+    """Work out which TradingAgents-CN collection a file was exported from, or return "" if it has plain rows.
+
+    The option `--source-kind` is tried first, then the file name, and then the target dataset.
 
     Raises:
-        BadArgument: several collections map to the dataset, and nothing identifies this one.
+        BadArgument: Several collections are loaded into the dataset, and nothing shows which one this is.
     """
     if kind in DATASET_OF:
         return kind

@@ -31,7 +31,7 @@ LOGIN_NAME = (
 def list_erasure_limits(stores: Stores, names: Collection[str]) -> list[str]:
     """Describe the TradingAgents-CN data that erasing these user IDs does not remove.
 
-    The descriptions identify nobody. The list is empty if TradingAgents-CN was never adopted.
+    The descriptions identify nobody. The list is empty if no data was ever copied from TradingAgents-CN.
     """
     if not ledger.is_installed(stores):
         return []

@@ -122,13 +122,15 @@ def require_usable_documents(exported: ExportedCollections, counts: Sequence[Con
 
 
 def install_exported_datasets(stores: Stores, exported: ExportedCollections) -> None:
-    """Install the datasets that the exported collections go to."""
+    """Create the tables and collections into which the exported TradingAgents-CN documents will be loaded."""
     targets = {DATASET_OF[info.name] for info in exported.collections()}
     install_targets(stores, [name for name in dict.fromkeys(DATASET_OF.values()) if name in targets])
 
 
 def load_export(stores: Stores, exported: ExportedCollections, on_conflict: str, progress: Progress) -> Result:
-    """Load parsed documents. `on_conflict` applies to those that already exist with different values.
+    """Load the documents of a parsed TradingAgents-CN export into Tiering's datasets.
+
+    `on_conflict` decides what happens to documents that already exist with different values.
 
     Raises:
         PermanentError: there are conflicts and `on_conflict` is "refuse". Nothing is loaded.

@@ -1,6 +1,6 @@
 """Save unchanged copies ("originals") of TradingAgents-CN's documents, and read them back for conversion.
 
-Each pass of `tiering adopt` over the platform's databases starts with `open_mirror_pass`.
+`tiering adopt` calls `open_mirror_pass` each time it reads through the TradingAgents-CN databases.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PassScope:
-    """Options that select what one pass over the platform's databases reads and writes.
+    """Options for one pass that copies or compares the TradingAgents-CN databases.
 
     Attributes:
-        filters: collection → the documents that may have changed. Others are read in full.
-        is_quick: leave out large collections that have no filter and no history, such as caches.
-        is_dry: only compare, and leave out what a running platform overwrites all the time.
-        is_replaced: accept a database that has none of the collections that were followed.
-        has_all_deleted: convert every deleted document, not only those whose rows are not yet marked.
-        sliced: collections with a filter whose comparison in slices is due.
+        filters: For each collection, a filter for the documents that may have changed. Others are read in full.
+        is_quick: Whether to skip large collections that have neither a filter nor historical data, such as caches.
+        is_dry: Whether to only compare, skipping the collections that the application constantly overwrites.
+        is_replaced: Whether to accept a database that has none of the previously copied collections.
+        has_all_deleted: Whether to convert all deleted documents, and not only those not yet marked as deleted.
+        sliced: The filtered collections that are due for a full comparison, which is done in parts.
     """
 
     filters: Mapping[str, Filters] | None = None
@@ -60,9 +60,9 @@ class PassScope:
 
 
 class KeptPlatform:
-    """A `DocumentSource` that reads history collections from the saved originals of the current pass.
+    """A source of TradingAgents-CN documents that reads historical data from Tiering's saved copies.
 
-    Unlike the platform's server, it includes documents that were deleted or trimmed (moved out of MongoDB).
+    Unlike the MongoDB server, it also returns documents that were deleted, or that the gateway moved out of MongoDB.
     """
 
     def __init__(self, platform: PlatformServer, index: VersionIndex, filters: Mapping[str, Filters]) -> None:
@@ -72,7 +72,7 @@ class KeptPlatform:
         self.databases = platform.databases
 
     def collections(self) -> list[CollectionStats]:
-        """List the collections that have documents on the server or in this pass."""
+        """List the collections that have documents on the MongoDB server, or among the saved copies being converted."""
         by_key = {(stats.name, stats.database): stats for stats in self._platform.collections()}
         for name in HISTORY:
             for database in self.databases:
@@ -83,9 +83,10 @@ class KeptPlatform:
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
-        """Yield a collection's documents from the originals that this pass selected.
+        """Yield a collection's documents from the saved copies that were selected for conversion.
 
-        The server is read too if the collection holds current state, or if the pass used other filters than `filters`.
+        The MongoDB server is read too if the collection holds current state, or if the copies were selected with other
+        filters than `filters`.
         """
         if collection not in HISTORY or self._filters.get(collection, filters) != filters:
             yield from self._platform.read(collection, fields, filters)
@@ -101,11 +102,10 @@ class KeptPlatform:
 def open_mirror_pass(
     stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope
 ) -> Iterator[tuple[PlatformReader, MirrorCounts | None]]:
-    """Save the platform's original documents, then yield a reader over them and the counts of this pass.
+    """Save unchanged copies of the TradingAgents-CN documents, and yield a reader over them and their counts.
 
-    The caller must convert the reader's documents inside the `with` block.
-
-    If no originals are kept, as with a policy of an earlier release, the reader reads the server and has no counts.
+    The caller must convert the reader's documents inside the `with` block. If the policy keeps no such copies, as in
+    earlier releases, the reader reads from MongoDB directly and the counts are None.
     """
     if not has_originals(stores.policies) or not (store := Originals(stores)).is_installed():
         if not scope.is_dry:
@@ -160,7 +160,10 @@ def open_mirror_pass(
 
 
 def _valid_filters(mirror: OriginalsMirror, scope: PassScope) -> dict[str, Filters]:
-    """Return the scope's filters, without those of collections that have been created or replaced since."""
+    """Return the filters for changed documents, except for collections that are new or have been replaced.
+
+    Those collections must be read in full.
+    """
     filters = {}
     for name, by_database in (scope.filters or {}).items():
         # A database without a filter, such as a new one, is read in full without the others.
@@ -171,16 +174,19 @@ def _valid_filters(mirror: OriginalsMirror, scope: PassScope) -> dict[str, Filte
 
 
 def _market_copies(platform: PlatformServer) -> set[str]:
-    """List the namespaces to which the platform's migration copies the collections that are usually trimmed."""
+    """List the market data collections outside the main database, as `database.collection`.
+
+    TradingAgents-CN's own migration copies market data there, and the gateway usually removes old market data.
+    """
     return {f"{database}.{name}" for database in platform.databases if database != MAIN_DATABASE for name in MARKET}
 
 
 def _retain_unconverted(
     mirror: OriginalsMirror, namespace: str, request: CollectionRequest, since: int
 ) -> CollectionRequest:
-    """Include in this pass the originals that were saved between passes and are not converted yet.
+    """Add saved documents that have not been converted yet to the documents that this copy will convert.
 
-    Return `request`, widened to read the other documents that their conversion depends on.
+    Return `request`, extended to read any other documents that their conversion depends on.
     """
     if not (request.only and request.is_retained):
         return request
@@ -205,7 +211,10 @@ def _collection_requests(
     layouts: Mapping[str, LayoutRecord],
     changed: Collection[str],
 ) -> Iterator[tuple[str, CollectionRequest]]:
-    """Yield how to read each collection of this pass. `changed` lists those whose layout is new."""
+    """Yield (namespace, request) pairs that say which documents to copy from each collection, and how to store them.
+
+    `changed` lists the collections whose storage settings (layout) are new.
+    """
     user_ids = {database: platform.user_ids(database) for database in platform.databases}
     sizes = {info.name: info.size_bytes for info in platform.collections()} if scope.is_quick else {}
     # History is listed even if it was dropped earlier, because its rows may still have to be marked.

@@ -30,7 +30,10 @@ def decide_layouts(
     *,
     is_quick: bool,
 ) -> dict[str, LayoutRecord]:
-    """Return the layout of each collection, from the policy, the earlier record or a sample of its documents."""
+    """Decide for each collection which field is its timestamp and whether to encrypt its copies (its layout).
+
+    The decision comes from the policy file, from the previously recorded layout, or from a sample of the documents.
+    """
     rules = parse_rules(read_policies(Path(stores.policies.file)), stores.policies.file)
     counts = {f"{stats.database}.{stats.name}": stats.documents for stats in platform.collections()}
     records = {}
@@ -59,7 +62,10 @@ def decide_layouts(
 
 
 def read_layout_lookup(stores: Stores) -> Callable[[str], CollectionLayout]:
-    """Return a function from a namespace to its recorded layout, with the users that Tiering has copied."""
+    """Return a function that looks up a collection's storage settings (its layout) by `database.collection`.
+
+    Each layout includes a map from user names to user IDs, for the users whom Tiering has copied.
+    """
     records = ledger.read_layouts(stores) if ledger.is_installed(stores) else {}
     aliases = state.user_ids(stores) if stores.policies.dataset(CONFIGURATIONS) else {}
     aliases = aliases | {user: user for user in aliases.values()}

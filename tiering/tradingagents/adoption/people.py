@@ -1,8 +1,8 @@
-"""Find people in the contents of the copied documents, including the encrypted ones, for an erasure.
+"""Find a person's documents among the saved copies of TradingAgents-CN's data by their contents, for an erasure.
 
-An erasure deletes the rows of `originals` whose column `subject` is the person. That misses a document which names
-several users, or which was copied by an earlier release or before its user was known. Such documents are found here,
-and the erasure then deletes them by `_id`.
+An erasure deletes the rows of the dataset `originals` whose column `subject` is the person's ID. That misses a document
+that names several users, or that was copied by an earlier release or before its user was known. This module finds such
+documents, including encrypted ones, so that the erasure can delete them by `_id`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tiering.tradingagents.stubs.plan.manifest import MICROSECOND
 log = logging.getLogger(__name__)
 
 FindNames = Callable[[bytes], Collection[str]]
-"""Returns the IDs, among those that are searched for, which occur anywhere in some bytes."""
+"""A function that takes bytes and returns which of the searched-for user IDs occur in them."""
 
 _ALL_ROWS = (BoundFilter("ts", ">=", (EPOCH,)),)
 
@@ -46,10 +46,12 @@ class _Row(NamedTuple):
 
 
 class _StoredDocuments:
-    """Reads the copied documents that can be about a person. Market data is left to the erasure's search of raw bytes.
+    """Reads the saved TradingAgents-CN documents that may contain personal data.
+
+    Market data is skipped, because the erasure's search of raw bytes covers it.
 
     Attributes:
-        problem: What could not be read; empty if everything was.
+        problem: A description of what could not be read, or an empty string.
     """
 
     def __init__(self, stores: Stores) -> None:
@@ -59,7 +61,7 @@ class _StoredDocuments:
         self.problem = ""
 
     def select(self, select_list: str, bounds: Collection[BoundFilter] = _ALL_ROWS, **options: Any) -> Iterator[Any]:
-        """Select from `originals` in all tiers."""
+        """Run a SELECT over the saved TradingAgents-CN documents (the dataset `originals`) in all tiers."""
         return select_rows(self.store.stores, self.store.dataset, select_list, list(bounds), self.now, **options)
 
     def list_personal_namespaces(self) -> list[str]:
@@ -68,7 +70,10 @@ class _StoredDocuments:
         return sorted(namespace for namespace in namespaces if self.layout_of(namespace).subjects)
 
     def read_rows(self, **options: Any) -> Iterator[tuple[_Row, bytes]]:
-        """Yield every stored version with its document. A failure is recorded in `problem` instead of raised."""
+        """Yield (row, BSON document) for each saved version of a document that may contain personal data.
+
+        If reading fails, the error is described in `problem` and is not raised.
+        """
         try:
             if namespaces := self.list_personal_namespaces():
                 bounds = [BoundFilter("namespace", "=", tuple(namespaces))]
@@ -84,7 +89,7 @@ class _StoredDocuments:
             self.problem = f"reading the copied documents fails with {type(exc).__name__}"
 
     def read_objects(self, **options: Any) -> Iterator[tuple[str, dict[str, list[_Row]], list[bytes]]]:
-        """Yield each encrypted object that is in use: its name, its rows by `_id`, and all of its documents."""
+        """Yield (file name, rows by `_id`, documents) for each file of encrypted documents that is still in use."""
         by_object = defaultdict[str, dict[str, list[_Row]]](dict)
         for name, *fields in self.select(f"vault, {_ROW}", [BoundFilter("vault", ">", ("",))], **options):
             row = _to_row(fields)
@@ -117,9 +122,10 @@ def _open_documents(stores: Stores) -> _StoredDocuments | None:
 
 
 def list_document_ids(stores: Stores, names: Collection[str]) -> dict[str, set[str]]:
-    """Return the `_id`s of each person's documents that the column `subject` does not show. Read-only.
+    """Map each person to the `_id`s of saved documents that belong to them, but are not labelled with their ID.
 
-    An `_id` is left out if somebody else's document has it too. The search for traces then reports the document.
+    An `_id` is left out if somebody else's document has the same `_id`. The verification of the erasure then reports
+    that document. Nothing is changed.
     """
     if not (stored := _open_documents(stores)):
         return {}
@@ -146,7 +152,10 @@ def list_document_ids(stores: Stores, names: Collection[str]) -> dict[str, set[s
 
 
 def search_documents(stores: Stores, names: Collection[str], find: FindNames) -> tuple[Counter[tuple[str, str]], str]:
-    """Count the copied documents that contain each person's ID, by (ID, namespace), and say what could not be read."""
+    """Count the saved TradingAgents-CN documents that contain each person's ID, by (ID, collection).
+
+    The second result describes anything that could not be read.
+    """
     if not (stored := _open_documents(stores)):
         return Counter(), ""
     found = set()
@@ -159,9 +168,10 @@ def search_documents(stores: Stores, names: Collection[str], find: FindNames) ->
 
 
 def rewrite_encrypted(stores: Stores, names: Collection[str], find: FindNames, wait_seconds: float) -> None:
-    """Move other documents out of each encrypted object that contains an erased one, so that the object can expire.
+    """Rewrite each file of encrypted documents that still contains an erased person's document, leaving it out.
 
-    A failure is only logged, because `search_documents` reports what remains.
+    The old file is then unused, and can expire. A failure is only logged, because `search_documents` reports what
+    remains.
     """
     if not (stored := _open_documents(stores)):
         return
@@ -178,7 +188,10 @@ def rewrite_encrypted(stores: Stores, names: Collection[str], find: FindNames, w
 
 
 def list_erased_names(stores: Stores, is_erased: Callable[[str, datetime], bool]) -> tuple[set[str], str]:
-    """Return the erased people who have documents without their `subject`, and say what could not be read."""
+    """Find erased people who still have saved documents that are not labelled with their ID.
+
+    Return their IDs, and a description of anything that could not be read.
+    """
     if not (stored := _open_documents(stores)):
         return set(), ""
     names = set()
@@ -190,7 +203,10 @@ def list_erased_names(stores: Stores, is_erased: Callable[[str, datetime], bool]
 
 
 def list_unowned(stores: Stores) -> list[str]:
-    """List the collections that can be about people, and have documents without a known owner. Raises like `query`."""
+    """List the collections that may hold personal data and have saved documents that belong to no known user.
+
+    The errors are the same as for `query`.
+    """
     if not (stored := _open_documents(stores)):
         return []
     rows = stored.select("DISTINCT namespace", clauses="AND subject IS NULL AND NOT deleted")
@@ -202,7 +218,7 @@ def list_unowned(stores: Stores) -> list[str]:
 def _find_names(
     stored: _StoredDocuments, namespace: str, document: bytes, names: Collection[str], find: FindNames
 ) -> set[str]:
-    """Return the IDs that a document contains, whoever owns it."""
+    """Return which of the user IDs in `names` occur anywhere in a BSON document, whoever the document belongs to."""
     owners, object_ids = find_people(stored.layout_of(namespace), try_decode(document) or {})
     return (owners | object_ids).intersection(names).union(find(document))
 
@@ -210,9 +226,10 @@ def _find_names(
 def _find_leftovers(
     stored: _StoredDocuments, names: Collection[str], find: FindNames
 ) -> Iterator[tuple[str, str, list[bytes], set[tuple[str, str]]]]:
-    """Yield the encrypted objects that are in use, and also have a document of the people that no row refers to.
+    """Find the files of encrypted documents that are still in use, but also contain an erased person's document.
 
-    Each comes as its name, its namespace, the documents in use, and (ID, `_id`) for the others.
+    Yield the file's name, its collection, the documents that are still in use, and (user ID, `_id`) for the erased
+    documents.
     """
     for object_name, rows, documents in stored.read_objects():
         namespace = next(iter(rows.values()))[0].namespace

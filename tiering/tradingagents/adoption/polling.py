@@ -1,4 +1,4 @@
-"""Find out what has changed on the platform since the last round, and so what the next round has to read."""
+"""Detect what has changed in the TradingAgents-CN database, so that an incremental copy reads only that."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ ROUNDS_PER_COMPARISON = 20
 
 @dataclass(slots=True)
 class PlatformChanges:
-    """The result of polling the platform's collections.
+    """The changes found in the TradingAgents-CN collections since the previous incremental copy.
 
     Attributes:
-        marks, insertions: Where the next round continues; see `FollowProgress`.
-        changes: Collection → its documents that may have changed.
-        followed: The collections that an earlier round has read, so that reading their `changes` is enough.
-        due: Those of `followed` that must be compared in full as well.
-        large: Those of `due` that are better compared in slices.
-        growth: Collection → how many old documents it has gained; negative if it has lost any.
+        marks, insertions: The positions from which the next copy continues, as stored in `FollowProgress`.
+        changes: For each collection, filters for the documents that may have changed.
+        followed: The collections that were copied before, so that reading their `changes` is enough.
+        due: The collections in `followed` that must also be compared in full.
+        large: The collections in `due` that should be compared in several parts.
+        growth: The number of old documents that each collection has gained, which is negative if it has lost any.
     """
 
     marks: dict[str, dict[str, Watermark]] = field(default_factory=dict)
@@ -42,7 +42,7 @@ class PlatformChanges:
 def poll_platform(
     platform: PlatformServer, previous: FollowProgress, previous_roles: DatabaseRoles, limits: SliceLimits
 ) -> PlatformChanges:
-    """Take new marks of the collections, and find what has changed since the previous ones."""
+    """Find what has changed in each TradingAgents-CN collection since `previous`, and note the new read positions."""
     polled = PlatformChanges()
     for route in ROUTES:
         name = route.collection
@@ -85,7 +85,7 @@ def _poll_insertions(
     limits: SliceLimits,
     polled: PlatformChanges,
 ) -> None:
-    """Add the changes of a collection that is followed in the order of insertion to `polled`."""
+    """Find a collection's changes by insertion order instead of by timestamps, and add them to `polled`."""
     filters: dict[str, Mapping[str, Any]] = {}
     for database in platform.databases:
         namespace = f"{database}.{name}"
@@ -102,9 +102,9 @@ def _poll_insertions(
 
 
 def count_behind(platform: PlatformServer, polled: PlatformChanges) -> int:
-    """Count the documents that have been written since the marks were taken.
+    """Count the documents that TradingAgents-CN has written since its collections were polled for changes.
 
-    If a collection was idle in this round, only inserts are counted, which avoids a second scan for updates.
+    If a collection had no changes when polled, only inserts are counted, which avoids a second scan for updates.
     """
     count = 0
     for name, marks in polled.marks.items():

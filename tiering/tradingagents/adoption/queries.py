@@ -26,9 +26,9 @@ from tiering.tradingagents.stubs.plan.manifest import MICROSECOND
 
 
 def name_collections(stores: Stores) -> dict[str, str]:
-    """Map the names by which a query may refer to a copied collection to its `database.collection`.
+    """Map each name that a SQL query can use for a copied TradingAgents-CN collection to `database.collection`.
 
-    A name without a database stands for the collection that the platform uses now.
+    A name without a database refers to the collection that TradingAgents-CN currently uses.
     """
     if not has_originals(stores.policies) or not ledger.is_installed(stores):
         return {}
@@ -58,11 +58,13 @@ def read_collection(
     *,
     has_documents: bool,
 ) -> Iterator[list[dict[str, Any]]]:
-    """Yield the last version of each document whose time `is_wanted`, from all tiers, in batches of rows.
+    """Yield batches of rows with the latest saved version of each document in a collection, from all tiers.
+
+    Only documents whose timestamp satisfies `is_wanted` are included.
 
     Raises:
-        BadQuery: the collection is encrypted, or has no history.
-        VerificationError: a document is in no tier.
+        BadQuery: The collection is encrypted, or is kept as current state and not as history.
+        VerificationError: A document is missing from every tier.
     """
     if obstacle := find_query_obstacle(ledger.read_layouts(stores)[namespace]):
         hint = "See docs/tradingagents/adopting.md#changing-how-a-collection-is-kept."

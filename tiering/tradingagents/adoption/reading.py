@@ -32,7 +32,7 @@ from tiering.tradingagents.adoption.plan.values import CODES, ConvertedDocument,
 from tiering.tradingagents.adoption.stores.mongo import WINDOW, CollectionStats, DocumentSource, Filters
 
 Progress = Callable[[int, str], None]
-"""Called with a number of documents and the name of their collection."""
+"""A progress callback that receives a number of processed documents and the name of their collection."""
 
 ARTICLE_FIELDS = (
     *("url", "title", "publish_time", "data_source", "content", "summary"),
@@ -41,15 +41,21 @@ ARTICLE_FIELDS = (
 )
 
 COPY_PER_SURVEY = 1.0
-"""A copy takes about as long as a survey, because reading dominates both. Measured: 76 s and 82 s for 60,000 bars."""
+"""The estimated duration of a copy, as a multiple of the time that `tiering adopt survey` took.
+
+Both are dominated by reading. They were measured at 76 s and 82 s for 60,000 price bars.
+"""
 
 STORED_PER_BYTE = 1.0
-"""Bytes stored per source byte. Measured: 0.7 for bars with their indexes, 1 for documents."""
+"""The estimated bytes that Tiering stores per byte of source data.
+
+The measured ratios are 0.7 for price bars with their indexes, and 1 for documents.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CopyEstimate:
-    """The estimated duration of a copy at this machine's current load, and its size in the hot tier."""
+    """An estimate of how long copying the TradingAgents-CN data takes, and how much space it needs in the hot tier."""
 
     seconds: float
     size_bytes: int
@@ -57,17 +63,17 @@ class CopyEstimate:
 
 @dataclass(slots=True)
 class ConversionCounts:
-    """Conversion statistics of one collection.
+    """Statistics about converting the documents of one TradingAgents-CN collection.
 
     Attributes:
-        dataset: the target; empty if the collection is not migrated.
-        usable: documents that were converted.
-        mended: repaired defects, by label.
-        set_aside: unusable documents, by reason.
-        twice: duplicates of another document.
-        erased: documents of people who were erased here. They are neither copied nor compared.
-        expired: documents of units that have expired here. They are neither copied nor compared.
-        omitted: fields for which the dataset has no column, with the number of documents that have them.
+        dataset: The target dataset, or an empty string if the collection is not migrated.
+        usable: The number of documents that were converted.
+        mended: The number of repaired defects, by kind of defect.
+        set_aside: The number of documents that could not be converted, by reason.
+        twice: The number of documents that duplicate another document.
+        erased: The number of documents skipped because their user has been erased from Tiering.
+        expired: The number of documents skipped because their time range has expired in Tiering.
+        omitted: For each field that has no column in the dataset, the number of documents with that field.
     """
 
     collection: str
@@ -84,15 +90,15 @@ class ConversionCounts:
 
 @dataclass(frozen=True, slots=True)
 class PlatformReader:
-    """Reads source collections and converts their documents.
+    """Reads TradingAgents-CN collections and converts their documents into rows for Tiering's datasets.
 
     Attributes:
-        batches: the units of the write batches of bars.
-        filters: collection → the documents to read. Other collections are read in full.
-        names: user name → user id, because old versions refer to users by name.
-        is_partial: the source may hold only part of a user's data.
-        is_erased: says, given a dataset and a document or its conversion, whether it is an erased person's.
-        is_expired: says, given a dataset and a conversion, whether its unit has expired.
+        batches: The units of measurement inferred for each batch of price bars that was written together.
+        filters: For each collection, filters for the documents to read. Other collections are read in full.
+        names: Maps user names to user IDs, because old versions refer to users by name.
+        is_partial: Whether the source may hold only part of a user's data.
+        is_erased: Takes a dataset name and a document or row, and returns whether it belongs to an erased person.
+        is_expired: Takes a dataset name and a row, and returns whether the row's time range has expired.
     """
 
     platform: DocumentSource
@@ -114,7 +120,10 @@ class PlatformReader:
         progress: Progress,
         aside: Callable[[dict[str, Any], str], None] | None = None,
     ) -> Iterator[tuple[dict[str, Any], ConvertedDocument]]:
-        """Yield each usable document with its conversion, and pass the others to `aside` with the reason."""
+        """Read a collection and yield (document, converted document) pairs, updating the statistics in `count`.
+
+        Documents that cannot be converted are passed to the callback `aside`, with the reason.
+        """
         convert = route.convert or partial(bars.convert_bar, batches=self.batches)
         for document in self.platform.read(route.collection, filters=self.filters.get(route.collection)):
             count.documents += 1
@@ -150,10 +159,11 @@ class PlatformReader:
         return self.is_erased(route.dataset, {"user_id": user, "author": author})
 
     def first_articles(self, existing: Container[str], span: tuple[datetime, datetime] | None) -> dict[bytes, Any]:
-        """Map each article's digest to the `_id` of the copy to keep: one that is already stored, or else the first.
+        """Choose which copy of each duplicated news article to keep, and map the article's hash to that copy's `_id`.
 
-        The platform can store an article twice, eight hours apart. `existing` contains the stored `_id`s as text, and
-        `span` restricts the search to a time range.
+        TradingAgents-CN can store an article twice, eight hours apart. A copy that Tiering already has is preferred,
+        and otherwise the first. `existing` contains the stored `_id`s as text, and `span` limits the search to a time
+        range.
         """
         time_filter = {"publish_time": {"$gte": span[0] - WINDOW, "$lte": span[1] + WINDOW}} if span else {}
         fields = dict.fromkeys(ARTICLE_FIELDS, 1)
@@ -187,7 +197,7 @@ def open_reader(
 def survey_platform(
     platform: DocumentSource, progress: Progress
 ) -> tuple[list[CollectionStats], list[ConversionCounts]]:
-    """Read and convert the whole source without writing. Return its collections and their conversion statistics."""
+    """Convert all TradingAgents-CN documents as a dry run, and return the collections and conversion statistics."""
     collections = platform.collections()
     names = {stats.name for stats in collections}
     counts = []
@@ -207,16 +217,16 @@ def survey_platform(
 
 
 def estimate_copy(size_bytes: int, survey_seconds: float) -> CopyEstimate:
-    """Estimate a copy from the size of the source and the duration of its survey."""
+    """Estimate the time and disk space needed to copy the source, from its size and the duration of a dry run."""
     return CopyEstimate(survey_seconds * COPY_PER_SURVEY, int(size_bytes * STORED_PER_BYTE))
 
 
 def reason_to_stay(collection: str) -> str:
-    """Return why a collection is not migrated; empty if it is."""
+    """Return the reason why a TradingAgents-CN collection is not converted, or an empty string if it is converted."""
     return "" if collection in DATASET_OF else SKIP_REASONS.get(collection, UNKNOWN)
 
 
 def article_digest(values: Mapping[str, Any]) -> bytes:
-    """Hash the fields that identify an article. Its duplicates have different `_id`s."""
+    """Hash a news article's URL, title and publication time, to detect duplicates that have different `_id`s."""
     identity = [str(values.get(name)) for name in ("url", "title", "publish_time")]
     return hashlib.blake2b("\0".join(identity).encode("utf-8", "replace"), digest_size=16).digest()

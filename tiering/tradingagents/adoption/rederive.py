@@ -51,17 +51,22 @@ SYMBOLS_AT_ONCE = 50
 REASON = "adopted wrongly by an earlier release"
 
 Suspects = set[tuple[Any, ...]]
-"""Rows that may be wrongly keyed, each as its key values followed by the value of the column in `FORMER`."""
+"""Rows that an earlier release may have stored under a wrong key.
+
+Each tuple holds the key values, followed by the value of the confirming column that `FORMER` names.
+"""
 
 
 def rederive_rows(
     stores: Stores, platform: PlatformServer, now: datetime, actor: str, progress: Progress, *, is_dry: bool = False
 ) -> tuple[list[ComparisonResult], list[Deleted]]:
-    """Convert every document again, and correct the datasets in all tiers. It can be killed and run again.
+    """Convert all TradingAgents-CN documents again, and fix the rows that an earlier release converted wrongly.
+
+    Rows are fixed in all tiers. The function can be killed and run again.
 
     Raises:
-        PermanentError: the switchover is done.
-        HeldError: a wrong row is under a legal hold. The right rows have been written.
+        PermanentError: The switchover to Tiering is already done.
+        HeldError: A wrong row is under a legal hold, so it cannot be deleted. The correct rows have been written.
     """
     scope = PassScope(is_dry=is_dry, has_all_deleted=True)
     deleted = []
@@ -94,7 +99,7 @@ def rederive_rows(
 def _find_suspect_rows(
     reader: PlatformReader, route: CollectionRoute, key: Sequence[str], progress: Progress
 ) -> Suspects:
-    """Return the rows that earlier releases would have stored under keys that the conversion no longer yields."""
+    """Return the rows that earlier releases would have stored under a key that today's conversion never produces."""
     (former_row, witness) = FORMER[route.dataset]
     by_key = dict[tuple[Any, ...], list[Any]]()
 
@@ -128,7 +133,7 @@ def _find_rows(stores: Stores, dataset: Dataset, suspects: Suspects, _span: Span
 def _excluded_ids(
     stores: Stores, dataset: Dataset, reader: PlatformReader, route: CollectionRoute, progress: Progress
 ) -> set[bytes]:
-    """Return the `_id`s of the documents that are now set aside, or are duplicates of another article."""
+    """Return the `_id`s of the documents that today's conversion rejects, or skips as duplicate articles."""
     first_ids = reader.first_articles(read_digests(stores, dataset), None) if route.collection == NEWS else {}
     ids = set[bytes]()
     count = ConversionCounts(route.collection, route.dataset)

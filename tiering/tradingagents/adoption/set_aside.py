@@ -1,4 +1,4 @@
-"""Keep the platform's documents that cannot be converted."""
+"""Store the TradingAgents-CN documents that cannot be converted in a separate collection, so they are not lost."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ ASIDE = "adopt_set_aside"
 
 
 class SetAside:
-    """A buffered writer for unusable documents, so that the migration drops no history."""
+    """Writes documents that cannot be converted to a separate MongoDB collection, in batches."""
 
     def __init__(self, stores: Stores) -> None:
         self._stores = stores
         self._queue: list[dict[str, Any]] = []
 
     def add(self, collection: str, document: dict[str, Any], reason: str) -> None:
-        """Queue a document. One that is already stored is left unchanged."""
+        """Queue an unconvertible document for writing, with the reason. An already stored copy is not overwritten."""
         identity = {"collection": collection, "_id": document["_id"]}
         self._queue.append({"_id": identity, "reason": reason, "document": without_secrets(document)})
         if len(self._queue) >= BATCH_DOCUMENTS:

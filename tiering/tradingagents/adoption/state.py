@@ -1,8 +1,7 @@
-"""Copy the settings and positions of TradingAgents-CN users into Tiering's state tables.
+"""Copy the settings and stock positions of TradingAgents-CN users into Tiering's PostgreSQL tables.
 
-This data is always copied in full, because it is small and changes without timestamps.
-
-The platform deletes a position when it is sold. Here the row is kept and its quantity becomes zero.
+This data is always copied in full, because it is small and changes without timestamps. TradingAgents-CN deletes a
+position when it is sold, whereas Tiering keeps the row and sets its quantity to zero.
 """
 
 from __future__ import annotations
@@ -39,7 +38,10 @@ from tiering.tradingagents.adoption.set_aside import SetAside
 
 @dataclass(frozen=True, slots=True)
 class TableDiff:
-    """The comparison of a state table with the source: the expected row count, and missing or different rows."""
+    """The result of comparing a table of user settings or positions with the TradingAgents-CN source.
+
+    It has the expected row count, the rows that are missing, and the rows that differ.
+    """
 
     table: str
     expected: int
@@ -50,7 +52,10 @@ class TableDiff:
 def read(
     reader: PlatformReader, present: Iterable[str], progress: Progress, aside: SetAside | None
 ) -> tuple[dict[str, dict[Key, Row]], list[ConversionCounts]]:
-    """Convert the state collections that are `present`. Return the rows by table and key, and the statistics."""
+    """Read and convert the collections in `present` that hold users' settings and stock positions.
+
+    Return the rows by table and key, and the conversion statistics.
+    """
     existing = set(present)
     counts = list[ConversionCounts]()
     # Always both tables: the positions collection is empty once the last position is sold.
@@ -65,9 +70,10 @@ def read(
 
 
 def compare(stores: Stores, expected: Mapping[str, dict[Key, Row]], *, is_partial: bool) -> list[TableDiff]:
-    """Compare converted rows with the state tables, including positions that are open only here.
+    """Compare the converted user settings and stock positions with the rows that Tiering has stored.
 
-    With `is_partial` the source is incomplete, so settings are merged and no position is closed.
+    A position that the source no longer has is expected to have the quantity zero. With `is_partial`, the source is
+    incomplete, so settings are merged and no position is set to zero.
     """
     users = sorted({key[0] for rows in expected.values() for key in rows})
     diffs = []
@@ -85,7 +91,10 @@ def compare(stores: Stores, expected: Mapping[str, dict[Key, Row]], *, is_partia
 
 
 def write(stores: Stores, diff: TableDiff, wanted: frozenset[DocumentMatch]) -> int:
-    """Write the missing rows, and the different ones if `wanted`, in one transaction. Return their number."""
+    """Insert the rows that `diff` lists as missing, in one transaction, and return the number of rows written.
+
+    Rows that differ are overwritten too if `wanted` contains `DocumentMatch.DIFFERENT`.
+    """
     rows = [*diff.missing, *(diff.different if DocumentMatch.DIFFERENT in wanted else ())]
     if rows:
         dataset = require_dataset(stores, diff.table)
@@ -104,7 +113,7 @@ def user_ids(stores: Stores) -> dict[str, str]:
 
 
 def rows_since(stores: Stores, at: datetime) -> Iterator[tuple[str, int]]:
-    """Count the rows of each state table that were updated at or after a time."""
+    """Yield (table, number of rows updated at or after `at`) for the tables of user settings and positions."""
     with stores.hot.transaction("count", "user state", read_only=True) as connection:
         for table in KEYS:
             statement = sql.SQL("SELECT count(*) FROM {} WHERE updated_at >= %s")
@@ -114,7 +123,7 @@ def rows_since(stores: Stores, at: datetime) -> Iterator[tuple[str, int]]:
 
 
 def _is_same_row(row: Row, existing: Row) -> bool:
-    """Compare only the migrated columns; the table may have more."""
+    """Return whether `existing` has the same values as `row`. Columns that only `existing` has are ignored."""
     return all(existing[name] == value for name, value in row.items())
 
 

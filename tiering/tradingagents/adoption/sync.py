@@ -1,4 +1,4 @@
-"""Compare each dataset with its source collections, and write the rows that are missing or different."""
+"""Compare Tiering's datasets with the TradingAgents-CN collections, and write rows that are missing or differ."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ READ_ONLY = frozenset[DocumentMatch]()
 
 @dataclass(frozen=True, slots=True)
 class ComparisonResult:
-    """The result of comparing a dataset with its source collections.
+    """The result of comparing one dataset with the TradingAgents-CN collections that it is copied from.
 
     Attributes:
-        expected: rows or documents that the source converts to.
-        missing: expected rows that are in no tier.
-        different: expected rows that exist with different values.
+        expected: The number of rows or documents that converting the source produces.
+        missing: The number of expected rows that are in no tier.
+        different: The number of expected rows that exist with different values.
     """
 
     dataset: str
@@ -46,15 +46,16 @@ class ComparisonResult:
 
 
 Result = tuple[list[ComparisonResult], list[ConversionCounts]]
-"""The comparison of each dataset, and the counts of each collection."""
+"""The outcome of a copy or a verification: a comparison per dataset, and conversion statistics per collection."""
 
 
 def sync(
     stores: Stores, reader: PlatformReader, progress: Progress, wanted: frozenset[DocumentMatch] = NOT_SAME
 ) -> Result:
-    """Compare the source with each dataset, and write the rows whose comparison result is in `wanted`.
+    """Compare the TradingAgents-CN documents with Tiering's datasets, and write the missing or different rows.
 
-    The caller must hold the migration lock, unless `wanted` is `READ_ONLY`.
+    `wanted` selects which of those two kinds to write. The caller must hold the migration lock, unless `wanted` is
+    `READ_ONLY`.
     """
     if (registry := read_registry(stores)).requests:
         datasets = {dataset.name: dataset for dataset in stores.policies.datasets if dataset.subject}
@@ -93,9 +94,9 @@ def sync(
 
 
 def _is_erased(registry: ErasureRegistry, datasets: Mapping[str, Dataset], name: str, row: Mapping[str, Any]) -> bool:
-    """Return whether a row is covered by a person's erasure.
+    """Return whether a row belongs to a person who has been erased, and so must not be copied again.
 
-    For state tables, the row's time is ignored, because an updated row still contains its old content.
+    In tables of current data, the row's timestamp is ignored, because an updated row still contains its old content.
     """
     dataset = datasets.get(name)
     if dataset is None:
@@ -133,7 +134,7 @@ class _ExpiredUnits:
 
 @dataclass(frozen=True, slots=True)
 class _DatasetSource:
-    """The source collections of one dataset, read in sequence."""
+    """Iterates over the converted documents of all TradingAgents-CN collections that are copied into one dataset."""
 
     reader: PlatformReader
     routes: list[CollectionRoute]

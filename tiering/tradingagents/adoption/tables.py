@@ -1,6 +1,6 @@
-"""Compare migrated rows with a table dataset and load the differences.
+"""Compare rows converted from TradingAgents-CN with a tiered table, and load the rows that are missing or differ.
 
-Rows are spooled to disk and processed in parts. Only differences are loaded, so a killed copy can be rerun.
+The rows are sorted on disk and processed in batches. Only differences are loaded, so a killed copy can be rerun.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from tiering.tradingagents.adoption.stores.spool import SpoolTable, open_spool
 MEMORY = "80MB"
 THREADS = 1
 ORDER = "tiering_order"
-"""The extra column that orders rows with the same key. The last write wins."""
+"""The name of a helper column that decides which of several rows with the same key was written last."""
 
 PART_CHARACTERS = 4 << 20
-"""The size of a part: about 27,000 bars or 20 financial statements."""
+"""The amount of text to compare in one batch, which is about 27,000 price bars or 20 financial statements."""
 
 
 def _to_text(value: Any) -> str | None:
@@ -45,7 +45,10 @@ def _to_text(value: Any) -> str | None:
 
 
 class RowComparison:
-    """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
+    """Compares converted rows, buffered on disk, with the rows that a dataset already has in all tiers.
+
+    `types` maps the dataset's columns to their PostgreSQL types.
+    """
 
     def __init__(
         self, engine: Connection, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable
@@ -59,9 +62,9 @@ class RowComparison:
         """The number of distinct keys in the parts processed so far."""
 
     def parts(self) -> Iterator[None]:
-        """Advance through the parts in time order, fetching the dataset's existing rows for each.
+        """Step through the new rows in batches in time order, loading the dataset's existing rows for each batch.
 
-        The key includes the timestamp, so duplicates are always in the same part; the last write wins.
+        The key includes the timestamp, so duplicates are always in the same batch. The row written last wins.
         """
         time = quote_identifier(self._dataset.time_column)
         names = ", ".join(map(quote_identifier, self.types))
@@ -84,7 +87,7 @@ class RowComparison:
             pa.default_memory_pool().release_unused()  # or fragmentation adds up to 100 MB
 
     def write_differences(self, file: Path, *, is_replacing: bool) -> int:
-        """Write the current part's missing rows to a Parquet file, and return the number of rows written.
+        """Write the current batch's rows that the dataset lacks to a Parquet file, and return their number.
 
         With `is_replacing`, also write the rows whose stored values differ.
         """
@@ -97,7 +100,7 @@ class RowComparison:
         return row_count
 
     def differences(self) -> tuple[int, int]:
-        """Count this part's missing rows and different rows."""
+        """Count the rows in the current batch that the dataset lacks, and those that it has with different values."""
         missing, different = self._conditions()
         select = f"SELECT count(*) FILTER ({missing}), count(*) FILTER ({different}) {self._join_clause()}"
         row = self._engine.execute(select).fetchall()[0]
@@ -114,7 +117,7 @@ class RowComparison:
         return f"{existing} IS NULL", f"({existing} IS NOT NULL AND NOT ({equal}))"
 
     def _equal_sql(self, name: str) -> str:
-        """Return the SQL condition that a spooled string equals the stored, typed value."""
+        """Return a SQL condition that compares a new row's text value with the stored, typed value of column `name`."""
         kind = self.types[name]
         column = quote_identifier(name)
         if kind.startswith("timestamp"):
@@ -131,7 +134,10 @@ class RowComparison:
 def open_comparison(
     stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]
 ) -> Iterator[RowComparison]:
-    """Spool rows as text and yield their comparison. Each item of `rows` is the value for `ORDER` and the row."""
+    """Buffer rows on disk, and yield a RowComparison that compares them with the dataset's stored rows.
+
+    Each item of `rows` is a (sort key, row) pair. Among rows with the same primary key, the highest sort key wins.
+    """
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
     types = {name: pg_type for name, pg_type, _ in columns}
@@ -146,7 +152,7 @@ def open_comparison(
 
 
 def load_differences(comparison: RowComparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
-    """Load the missing rows into the dataset, one transaction per part, and return the number loaded.
+    """Load the rows that the dataset lacks, one transaction per batch, and return the number loaded.
 
     With `is_replacing`, also overwrite the rows whose stored values differ.
     """

@@ -1,10 +1,11 @@
-"""`tiering gateway`: a MongoDB proxy that keeps old documents readable after they are moved off the server.
+"""A MongoDB proxy (`tiering gateway`) that keeps old documents readable after they are moved off the server.
 
-A *trim* replaces old documents with a *stub* that describes them. Before the gateway forwards a command, it *recalls*
-the documents of every stub that the command could touch.
+To *trim* means to replace a group of old documents with a *stub*, a small record that describes them. Before the
+gateway forwards a command, it *recalls* (reinserts) the documents of every stub that the command could touch.
 
-Start with session.py (one client), then plan/commands.py (what a command can touch) and keeper.py (trim and recall).
-recall.py has the budget of a command, and totals.py the counts that need no recall.
+Start with session.py, which serves one client. plan/commands.py works out which documents a command can touch, and
+keeper.py removes and reinserts them. recall.py limits how much one command may reinsert, and totals.py answers counts
+without reinserting anything.
 """
 
 from lazy_loader import attach_stub

@@ -46,20 +46,21 @@ from tiering.tradingagents.stubs.stores.server import ServerStubs
 APPLICATION = "tiering trim"
 WAIT_SECONDS = 0.1
 LOCK_WAIT_SECONDS = 600
-"""How long a trim waits for a round of `tiering adopt follow`, or for a backup."""
+"""How long to wait for a backup or for `tiering adopt follow` before moving documents out of MongoDB."""
 Progress = Callable[[int, str], None]
 """A callback that receives the number of documents processed since its last call, and their collection."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrimResult:
-    """The result of trimming a collection.
+    """The result of moving a collection's old documents out of MongoDB (trimming).
 
     Attributes:
-        postponed: documents that were in use, or have changed since they were verified. The next run tries again.
-        problem: why the collection cannot be trimmed.
-        unprotected: documents that stay until a restore of PostgreSQL could not lose them, for the reason `waits_for`.
-        bypassing: the hosts from which the application bypasses the gateway, if that has stopped the trim.
+        postponed: The number of documents left for the next run, because they were in use or had just changed.
+        problem: The reason why no documents can be moved out of this collection, if any.
+        unprotected: The number of documents left in place because a restore of PostgreSQL could still lose their saved
+            copies. `waits_for` explains what is missing.
+        bypassing: The hosts from which the application bypasses the gateway, if that has stopped the run.
     """
 
     collection: str
@@ -73,7 +74,7 @@ class TrimResult:
 
 @dataclass(frozen=True, slots=True)
 class RecallResult:
-    """The numbers of trimmed documents that were copied back into a collection, or given up as lost."""
+    """How many archived documents were copied back into a MongoDB collection, and how many were given up as lost."""
 
     collection: str
     recalled: int
@@ -81,16 +82,17 @@ class RecallResult:
 
 
 def windows_of(settings: Settings) -> dict[str, HotWindow]:
-    """Read the policy's section `hot_windows`, by namespace."""
+    """Read from the policy file how long each collection's documents stay in MongoDB (the section `hot_windows`)."""
     return {
         window.namespace: window for window in parse_gateway(read_policies(settings.policies), str(settings.policies))
     }
 
 
 def scheduled_collections(settings: Settings) -> list[str]:
-    """List the collections that the scheduled flow should trim.
+    """List the collections whose old documents the scheduled job should move out of MongoDB.
 
-    A collection is scheduled from when an operator trims it until the operator recalls it.
+    A collection is added when an operator first moves its documents out, and removed when the operator brings them
+    back.
     """
     if settings.platform_url is None:
         return []
@@ -111,14 +113,13 @@ def trim(
 ) -> list[TrimResult]:
     """Move old documents out of the given MongoDB collections, or out of all collections in `hot_windows`.
 
-    With `starts`, also enable scheduled trimming for the collections. Otherwise, skip those that are not scheduled.
-
-    Unless `is_unprotected`, only documents whose originals are backed up and older than the PITR window are trimmed.
+    With `starts`, also add the collections to the scheduled job. Otherwise, skip those that are not scheduled. Unless
+    `is_unprotected`, a document is removed only if its saved copy is backed up and older than the PITR window.
 
     Raises:
-        BadArgument: the policy has no window for one of them.
-        StoreUnavailable: no gateway is running.
-        LeaseHeld: `tiering adopt` or another trim is still running after `LOCK_WAIT_SECONDS`.
+        BadArgument: A collection is not listed under `hot_windows` in the policy file.
+        StoreUnavailable: No gateway is running.
+        LeaseHeld: `tiering adopt` or another such run is still active after `LOCK_WAIT_SECONDS`.
     """
     windows = windows_of(settings)
     originals = Originals(stores)
@@ -162,14 +163,13 @@ def trim(
 def recall_all(
     stores: Stores, settings: Settings, names: Sequence[str], progress: Progress, *, may_lose: bool = False
 ) -> list[RecallResult]:
-    """Copy all trimmed documents back into MongoDB, and stop trimming their collections.
+    """Copy all archived documents back into the given MongoDB collections, and stop archiving those collections.
 
-    An empty `names` selects all collections. No gateway needs to be running.
-
-    With `may_lose`, give up documents whose original is in no tier, or which a unique index refuses.
+    An empty `names` selects all collections. No gateway needs to be running. With `may_lose`, give up on documents
+    whose saved copy is missing, or that a unique index rejects.
 
     Raises:
-        PermanentError: a recall failed. What is back stays back, so the call can be repeated.
+        PermanentError: Some documents could not be copied back. The others stay, so the call can be repeated.
     """
     originals = Originals(stores)
     with (
@@ -222,7 +222,11 @@ def recall_all(
 
 
 def recall_stubs(stores: Stores, settings: Settings, stub_ids: Sequence[object]) -> int:
-    """Bring back the documents of some stubs, and count them. Raises PermanentError if that fails for any."""
+    """Copy the given groups of archived documents (stubs) back into MongoDB, and return the number of documents.
+
+    Raises:
+        PermanentError: One of the groups could not be copied back.
+    """
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
         state = GatewayState(server)
         chosen = {"_id": {"$in": stub_ids}, "state": TRIMMED}
@@ -243,9 +247,10 @@ def recall_stubs(stores: Stores, settings: Settings, stub_ids: Sequence[object])
 def rebuild(
     stores: Stores, settings: Settings, names: Sequence[str], options: RebuildOptions, now: datetime, progress: Progress
 ) -> list[RebuildResult]:
-    """Rebuild the stubs of collections that are refused because their stubs no longer match.
+    """Rebuild the records of archived documents (stubs) for collections that no longer match those records.
 
-    An empty `names` selects all such collections. Raises like `StubRebuild.run`.
+    The gateway refuses to serve such collections, for example after a restore. An empty `names` selects all of them.
+    The errors are the same as for `StubRebuild.run`.
     """
     windows = windows_of(settings)
     originals = Originals(stores)
@@ -334,7 +339,10 @@ def _require_gateway(server: UpstreamServer) -> None:
 def _drain_requests(
     server: UpstreamServer, originals: Originals, settings: Settings, advance: Callable[[], None]
 ) -> None:
-    """Wait for all pending trim and recall requests. If no gateway is running, execute them in this process."""
+    """Wait until all pending requests to move documents out of or back into MongoDB have been carried out.
+
+    If no gateway is running, carry them out in this process.
+    """
     while GatewayState(server).has_stub({"todo": {"$exists": True}}):
         if not server.gateways():
             # LeaseHeld means that a gateway has started meanwhile, and will serve the requests.

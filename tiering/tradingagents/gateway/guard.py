@@ -29,10 +29,13 @@ LEDGER_WAIT_SECONDS = 5.0
 
 
 class StubGuard:
-    """Detects collections that no longer match their stubs. Thread-safe; a background thread reads the ledger.
+    """Detects MongoDB collections that no longer match the records of their archived documents (stubs).
+
+    The class is thread-safe. A background thread polls Tiering's metadata database.
 
     Attributes:
-        mismatches: namespace → why it is refused. The mapping is replaced, never mutated, so readers need no lock.
+        mismatches: Maps each collection that must not be served to the reason. The mapping is replaced and never
+            mutated, so readers need no lock.
     """
 
     def __init__(self, server: UpstreamServer, on_change: Callable[[], None]) -> None:
@@ -51,9 +54,10 @@ class StubGuard:
         self._kept_for_dump = set(self._namespaces)
 
     def start(self, open_record: Callable[[], StubRecord]) -> None:
-        """Start polling the ledger, and run the first comparison of stubs and markers.
+        """Start polling Tiering's metadata database, and check each collection's records of archived documents.
 
-        Also write any markers that are missing because of a crash or an earlier release.
+        Also write any markers (the copies of those records in the application's database) that are missing because of a
+        crash or an earlier release.
         """
         threading.Thread(target=self._poll_ledger, args=(open_record,), name="stub record", daemon=True).start()
 
@@ -65,16 +69,19 @@ class StubGuard:
             self._bind(namespace)
 
     def close(self) -> None:
-        """Stop reading the ledger."""
+        """Stop the background thread that polls Tiering's metadata database."""
         self._closed.set()
 
     def discover(self) -> None:
-        """Search all databases for markers that a restore has added."""
+        """Search all databases again for collections with archived documents, since a restore may have added some."""
         with self._lock:
             self._namespaces = self._stubs.namespaces()
 
     def check(self) -> None:
-        """Compare stubs and markers again if another process has changed a UUID, a header or a count."""
+        """Update `mismatches` if another process has changed a collection or the records of its archived documents.
+
+        Changes are detected cheaply, from collection UUIDs, header documents and document counts.
+        """
         with self._lock:
             identities = self._identities
             names = dict[str, list[str]]()
@@ -102,13 +109,13 @@ class StubGuard:
             self._stub_count += growth
 
     def require_intact(self, namespace: str) -> None:
-        """Check again that a collection matches its stubs, and raise PermanentError if it does not."""
+        """Raise PermanentError if a collection no longer matches the records of its archived documents."""
         self.check()
         if cause := self.mismatches.get(namespace):
             raise mismatch_error("serve", namespace, cause)
 
     def admit(self, command: Document, catalog: StubCatalog, is_allowed: Callable[[str], bool]) -> None:
-        """Raise PermanentError if a command could touch a collection that does not match its stubs.
+        """Raise PermanentError if a command could touch a collection whose records of archived documents are invalid.
 
         Any document may be missing from such a collection.
         """
@@ -121,7 +128,7 @@ class StubGuard:
                 raise mismatch_error("serve", namespace, mismatches[namespace])
 
     def prepare_change(self, namespace: str) -> None:
-        """Verify that a collection matches its stubs before a trim or recall.
+        """Check that a collection matches its records of archived documents, before moving documents out or back.
 
         If a consistent restore changed the collection UUIDs, record the new UUIDs.
         """
@@ -132,7 +139,7 @@ class StubGuard:
                 self._bind(namespace)
 
     def mark(self, namespace: str, stub: Stub, manifest: Manifest) -> None:
-        """Write the marker of a stub."""
+        """Record a group of archived documents in the application's own database, so that dumps include the record."""
         with self._lock:
             added_count = self._stubs.put_markers(namespace, [marker_of(stub["_id"], manifest)])
 
@@ -140,9 +147,10 @@ class StubGuard:
             self._marker_counts[namespace.partition(".")[0]] += added_count
 
     def unmark(self, namespace: str, stubs: Sequence[Stub], *, is_dumping: bool = False) -> None:
-        """Remove the markers of stubs whose documents are back.
+        """Remove the application database's records (markers) of archived documents that are now back in MongoDB.
 
-        A running dump may have read the collection before the recall, so its markers are only flagged until it ends.
+        A running dump may have read the collection before they came back, so during a dump the markers are only
+        flagged.
         """
         with self._lock:
             if is_dumping:
@@ -152,7 +160,7 @@ class StubGuard:
                 self._remove_markers(namespace, id_filter(stubs))
 
     def remove_dump_markers(self, is_dumping: Callable[[], bool]) -> None:
-        """Remove the markers that were kept for a dump, once it has ended."""
+        """Once a dump has ended, remove the obsolete records of archived documents that were kept for it."""
         with self._lock:
             if self._kept_for_dump and not is_dumping():
                 for namespace in filter(self._stubs.is_bound, self._kept_for_dump):
@@ -175,11 +183,11 @@ class StubGuard:
         self._state.update_stubs({"ns": namespace, **ABSENT}, origin=self._state.origin(namespace))
 
     def _poll_ledger(self, open_record: Callable[[], StubRecord]) -> None:
-        """Poll the ledger for the recorded identities of trimmed collections, until the guard is closed.
+        """Keep reading from Tiering's metadata database which collections have archived documents, until closed.
 
-        The first successful poll also records the stubs that are missing from the ledger.
-
-        Errors are ignored: only recalls depend on the ledger, and they report when it is unreachable.
+        The first successful read also adds any groups of archived documents that the metadata database lacks. Errors
+        are ignored, because only bringing documents back depends on that database, and that step reports an outage
+        itself.
         """
         unrecorded = set(self._namespaces)
         while True:

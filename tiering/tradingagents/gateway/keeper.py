@@ -1,6 +1,7 @@
 """Delete old documents from MongoDB (trim) and reinsert them (recall), on behalf of the gateway.
 
-A single `StubKeeper` per server does both, under one lock. Every step can be killed and repeated.
+One `StubKeeper` per server does both, under one lock. It keeps a small record (a stub) for each group of deleted
+documents. Every step can be killed and repeated.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _REQUESTED = {"todo": {"$exists": True}}
 
 
 def digest_of(documents: Iterable[bytes]) -> bytes:
-    """Hash the documents of a stub."""
+    """Return the SHA-256 hash of the concatenated BSON documents."""
     return hashlib.sha256(b"".join(documents)).digest()
 
 
@@ -57,13 +58,14 @@ def digest_of(documents: Iterable[bytes]) -> bytes:
 def open_keeper(
     url: SecretStr | None, originals: Callable[[], Originals], traffic: RunningCommands
 ) -> Iterator[StubKeeper]:
-    """Open the server's only `StubKeeper`, and clean up any trim that the previous keeper left unfinished.
+    """Open the `StubKeeper` that moves documents out of and back into a MongoDB server. Only one may be open.
 
-    The server lists a killed keeper's connections until it has run their last command. So once none is listed, no
-    delete of an earlier keeper can arrive after a recall by this one.
+    Any deletion that the previous keeper left unfinished is cleaned up. MongoDB lists a killed keeper's connections
+    until their last command has run. Once none is listed, no delete from an earlier keeper can arrive after this keeper
+    has reinserted documents.
 
     Raises:
-        LeaseHeld: another keeper is connected.
+        LeaseHeld: Another keeper is connected.
     """
     with closing(UpstreamServer(url, KEEPER + secrets.token_hex(4))) as server:
         if other_hosts := server.gateways():
@@ -79,10 +81,12 @@ def open_keeper(
 
 
 class StubKeeper:
-    """Trims and recalls documents. Thread-safe. After losing the server, it refuses all work and must be reopened.
+    """Moves old documents out of MongoDB, and reinserts them when they are needed. It is thread-safe.
+
+    After losing its connection to the server, it refuses all work and must be reopened.
 
     Attributes:
-        recalls: namespace → a counter of completed reinsertions. The mapping is replaced, never mutated.
+        recalls: The number of completed reinsertions per collection. The mapping is replaced and never mutated.
     """
 
     def __init__(self, server: UpstreamServer, originals: Callable[[], Originals], traffic: RunningCommands) -> None:
@@ -108,14 +112,14 @@ class StubKeeper:
         self._counted = self._summarised = self.state.count()
 
     def close(self) -> None:
-        """Refuse further work, and wait for the current step."""
+        """Refuse further work, and wait for any running deletion or reinsertion of documents to finish."""
         self._is_lost = True
         self.guard.close()
         with self._moving:
             pass
 
     def check(self) -> None:
-        """Raise StoreUnavailable if the server was restored, has failed over, or has had another keeper."""
+        """Raise StoreUnavailable if MongoDB was restored, has failed over, or was taken over by another gateway."""
         with self._publishing:
             # Each keeper writes a random version to the server, so a restore or another keeper changes it.
             if self._is_lost or (self.state.record().get("version"), self.server.address()) != (
@@ -127,7 +131,10 @@ class StubKeeper:
         self.guard.check()
 
     def catalog(self) -> StubCatalog:
-        """Return the cached stub summaries, indexes and collection options that are needed to analyse a command."""
+        """Return the cached information needed to decide which archived documents a command could touch.
+
+        It consists of a summary of each collection's archived documents, and the collections' indexes and options.
+        """
         if catalog := self._catalog:
             return catalog
         with self._publishing:
@@ -137,12 +144,12 @@ class StubKeeper:
             return self._catalog
 
     def forget_catalog(self) -> None:
-        """Have the next command read indexes and views again."""
+        """Clear the cached indexes and collection options, so that the next command reads them from MongoDB again."""
         with self._publishing:
             self._catalog = None
 
     def refresh(self) -> None:
-        """Detect changes that bypassed the gateway: indexes, views, and stubs that a restore has added."""
+        """Pick up changes made without the gateway: indexes, views, and restored records of archived documents."""
         self.forget_catalog()
         last_count = self._counted
         self._counted = self.state.count()
@@ -155,14 +162,17 @@ class StubKeeper:
         self.guard.remove_dump_markers(lambda: self.traffic.is_dumping(self.server))
 
     def warm_up(self) -> None:
-        """Load the query engine with an empty lookup, so that the first recall does not wait for it."""
+        """Load the query engine in advance, so that the first request for archived documents is not slowed down."""
         with self._moving, suppress(errors.TieringError):
             if not self._is_lost:
                 now = datetime.now(UTC)
                 self._originals().find("", [VersionReference("", now, "", "", 0)], now)
 
     def serve_requests(self) -> bool:
-        """Execute one batch of the trims or recalls that other processes requested. Return False if none is pending."""
+        """Carry out one batch of pending requests to move documents out of or back into MongoDB.
+
+        Return False if no request is pending.
+        """
         for request in list(self.state.find(_REQUESTED, "ns", "todo", limit=1)):
             namespace = request["ns"]
             todo = request["todo"]
@@ -191,12 +201,13 @@ class StubKeeper:
         used_at: datetime | None = None,
         may_lose: bool = False,
     ) -> None:
-        """Reinsert the documents of a batch of stubs, and record `used_at` or `now` as the time of their use.
+        """Reinsert groups of archived documents (stubs) into MongoDB, and record `used_at` or `now` as their last use.
 
-        A stub with originals that are in no tier is reduced to those, so the caller must query the stubs again.
+        If some documents of a group cannot be found, its stub is reduced to those documents. The caller must therefore
+        query the stubs again.
 
         Raises:
-            VerificationError: no original of these stubs is in any tier.
+            VerificationError: None of the documents can be found in any tier.
         """
         with self._moving:
             if self._is_lost:
@@ -250,7 +261,7 @@ class StubKeeper:
                 record.end(namespace, [stub["resolved"].manifest.name for stub in (*whole, *partial)])
 
     def _lost_ids(self, namespace: str, stub: Stub, resolved: ResolvedStub) -> list[Any]:
-        """List the documents that are neither in a tier nor on the server."""
+        """List the `_id`s in a group of archived documents that exist neither in Tiering's storage nor in MongoDB."""
         ids = _select_ids(stub, resolved.manifest, resolved.missing) if resolved.missing else []
         present_ids = self.server.existing_ids(namespace, ids)
         return [key for key in ids if key not in present_ids]
@@ -274,9 +285,9 @@ class StubKeeper:
                 self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
 
     def _keep_lost(self, namespace: str, stub: Stub) -> Manifest:
-        """Shrink a stub to the documents that a recall could not find, and return its new manifest.
+        """Reduce the record of a group of archived documents (a stub) to those that could not be found and reinserted.
 
-        Fewer commands then depend on the missing documents.
+        Fewer commands then depend on the missing documents. Return the new list of the group's documents.
         """
         resolved: ResolvedStub = stub["resolved"]
         remainder = resolved.manifest.without([row.ref for row in resolved.found])
@@ -290,9 +301,9 @@ class StubKeeper:
         return remainder
 
     def _trim(self, namespace: str, part: Sequence[Stub]) -> None:
-        """Delete the documents of proposed stubs from MongoDB.
+        """Delete from MongoDB the groups of documents (stubs) that have been proposed for archiving.
 
-        A proposal is dropped if its documents are in use, or have changed since they were verified.
+        A group is skipped if its documents are in use, or have changed since their saved copies were verified.
         """
         stub_filter = id_filter(part)
         try:
@@ -336,7 +347,7 @@ class StubKeeper:
                 self._remove_documents(stub, documents)
 
     def _remove_documents(self, stub: Stub, documents: Sequence[bytes]) -> None:
-        """Delete the documents of a stub, unless a dump is running."""
+        """Delete one group of archived documents (a stub's documents) from MongoDB, unless a dump is running."""
         namespace = stub["ns"]
         manifest = manifest_of(stub)
 
@@ -350,10 +361,10 @@ class StubKeeper:
             self.guard.mark(namespace, stub, remainder)
 
     def _settle_interrupted_trim(self, stub: Stub) -> Manifest | None:
-        """Shrink a stub to the documents that an interrupted trim actually deleted, and return its new manifest.
+        """Reduce a group's record (its stub) to the documents that an interrupted deletion really removed from MongoDB.
 
-        If nothing was deleted, remove the stub and return None. A trim is interrupted by being killed, by a running
-        dump, or by a write that bypasses the gateway.
+        Return the new list of the group's documents. If nothing was deleted, remove the stub and return None. A
+        deletion can be interrupted by a crash, by a running dump, or by a write that bypasses the gateway.
         """
         present_ids = self.server.existing_ids(stub["ns"], stub["ids"])
         refs = dict(zip(stub["ids"], unpack_refs(stub["refs"]), strict=True))
@@ -383,7 +394,7 @@ class StubKeeper:
 
     @contextmanager
     def _guard_write(self, fatal: type[Exception] = Exception) -> Iterator[None]:
-        """Wrap a write, and disable this keeper if a `fatal` error makes the write's outcome uncertain."""
+        """Wrap a write to MongoDB, and refuse all further work if a `fatal` error leaves its outcome uncertain."""
         try:
             self.check()
             yield
@@ -406,7 +417,7 @@ def _select_ids(stub: Stub, manifest: Manifest, members: Iterable[StubMember]) -
 
 
 def batch_stubs(stubs: Iterable[Stub]) -> Iterator[list[Stub]]:
-    """Group stubs so that each group's documents fit into memory."""
+    """Split records of archived documents (stubs) into batches whose documents fit into memory together."""
     return batch_by_size(stubs, lambda stub: stub["size"])
 
 

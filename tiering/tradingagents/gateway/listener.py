@@ -21,7 +21,11 @@ _ACCEPT_SECONDS = 0.5
 
 
 def load_certificate(file: Path) -> ssl.SSLContext:
-    """Prepare TLS for clients. Raises SettingsError."""
+    """Load the certificate and key from a PEM file, and return a TLS context for serving clients.
+
+    Raises:
+        SettingsError: The file cannot be loaded.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         context.load_cert_chain(file, password="")
@@ -32,7 +36,11 @@ def load_certificate(file: Path) -> ssl.SSLContext:
 
 
 class GatewayListener:
-    """Serves clients until it is closed. Raises SettingsError if the address is in use."""
+    """Accepts connections from MongoDB clients, and serves each in its own thread until the listener is closed.
+
+    Raises:
+        SettingsError: The address cannot be bound, for example because it is in use.
+    """
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
-"""Decide which documents are backed up well enough to be trimmed from MongoDB.
+"""Decide which documents are backed up well enough to be deleted from MongoDB by the gateway.
 
-After a trim, the saved original is a document's only copy. Every restore within the point-in-time recovery (PITR)
-window must therefore bring that original back.
+After the deletion, Tiering's saved copy is a document's only copy. Every restore within the point-in-time recovery
+(PITR) window must therefore bring that copy back.
 """
 
 from __future__ import annotations
@@ -23,14 +23,17 @@ from tiering.stores.opening import Stores
 
 @dataclass(frozen=True, slots=True, order=True)
 class Protection:
-    """A limit on trimming: originals saved up to `until` survive a restore. `reason` says why later ones may not."""
+    """The time up to which saved copies of documents would survive a restore, so the documents may leave MongoDB.
+
+    `reason` explains why copies saved after `until` might not survive.
+    """
 
     until: datetime
     reason: str
 
 
 def read_protection(stores: Stores, settings: Settings) -> Protection:
-    """Return the time up to which saved originals are in verified backups and older than the PITR window.
+    """Return the time up to which saved copies of documents are in verified backups and older than the PITR window.
 
     Times are by PostgreSQL's clock.
     """

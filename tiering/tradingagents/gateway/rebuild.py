@@ -1,7 +1,8 @@
-"""`tiering gateway rebuild`: recreate the stubs that describe a collection's trimmed documents.
+"""Recreate the gateway's records of archived documents (stubs) after a restore: `tiering gateway rebuild`.
 
-The stubs are rebuilt from the collection's markers and the ledger's record. A rebuild can be killed and repeated. The
-markers' header records that it is running, so the gateway refuses the collection and does not touch its stubs.
+The stubs are rebuilt from the markers in the application's database, and from Tiering's metadata database. A rebuild
+can be killed and repeated. While it is unfinished, the gateway refuses to serve the collection and leaves its stubs
+alone.
 """
 
 from __future__ import annotations
@@ -38,11 +39,12 @@ _LOSS_HINT = (
 
 @dataclass(frozen=True, slots=True)
 class RebuildOptions:
-    """The operator's options for a rebuild: how to treat a dump without markers, and whether to accept losses.
+    """The options of `tiering gateway rebuild`, which recreates the records of archived documents after a restore.
 
     Attributes:
-        dumped_at: when its dump began.
-        is_complete: the collection lacks no document.
+        dumped_at: When the restored dump began. This is needed if the dump does not record what was archived.
+        is_complete: Whether the restored collection contains all its documents.
+        may_lose: Whether to give up on documents that cannot be recovered.
     """
 
     dumped_at: datetime | None = None
@@ -52,7 +54,7 @@ class RebuildOptions:
 
 @dataclass(slots=True)
 class RebuildResult:
-    """The outcome of a rebuild, as counts of the documents that were trimmed when the collection was dumped."""
+    """The result of `tiering gateway rebuild`: what became of the documents that a restored dump lacked."""
 
     collection: str
     trimmed: int = 0
@@ -63,9 +65,9 @@ class RebuildResult:
 
 @dataclass
 class StubRebuild:
-    """Rebuilds the stubs of one collection. The caller must hold `Lock.ADOPT`.
+    """Rebuilds the records of one collection's archived documents (its stubs), for example after a restore.
 
-    If `window` is None, the documents are reinserted into MongoDB instead.
+    The caller must hold `Lock.ADOPT`. If `window` is None, the documents are reinserted into MongoDB instead.
     """
 
     server: UpstreamServer
@@ -82,11 +84,11 @@ class StubRebuild:
         self._result = RebuildResult(self.namespace)
 
     def run(self, progress: Callable[[int, str], None]) -> RebuildResult:
-        """Replace the stubs.
+        """Discard the collection's records of archived documents, recreate them, and return the document counts.
 
         Raises:
-            BadArgument: the collection has no markers, and the options do not say what it lacks.
-            VerificationError: a stub is not recorded, or an original is in no tier.
+            BadArgument: The restored dump does not record which documents were archived, and the options do not say.
+            VerificationError: Tiering has no record of some archived documents, or their saved copies are missing.
         """
         namespace = self.namespace
         stubs = self._stubs
@@ -107,7 +109,10 @@ class StubRebuild:
         return self._result
 
     def _prepare_markers(self) -> list[Document]:
-        """Reduce the collection's markers to those that need a stub, and return them, newest first."""
+        """Return the markers, newest first, of the archived groups of documents whose records must be rebuilt.
+
+        A marker is the entry for such a group in the application's own database. All other markers are removed.
+        """
         namespace = self.namespace
         stubs = self._stubs
         record = self._record
@@ -195,7 +200,7 @@ class StubRebuild:
                 self._result.in_mongodb += len(absent) - len(refused)
 
     def _select_absent(self, originals: Sequence[Original]) -> list[Original]:
-        """Return the originals whose documents are neither in MongoDB nor covered by a newer stub."""
+        """Return the saved documents that are neither in MongoDB nor in a newer group of archived documents."""
         by_id = {codec.decode(original.document)["_id"]: original for original in originals}
         present_ids = self.server.existing_ids(self.namespace, list(by_id))
         self._result.in_mongodb += len(present_ids)
@@ -203,7 +208,7 @@ class StubRebuild:
         return [original for key, original in by_id.items() if key not in taken_ids]
 
     def _describe(self, originals: Sequence[Original]) -> Stub | None:
-        """Return a stub for all of these documents, if the policy's window still allows one."""
+        """Build one record (a stub) for all these archived documents, or return None if they cannot stay archived."""
         window = self.window
         indexes = self.server.indexes(self.namespace)
         if window is None or trim_obstacle({}, indexes):

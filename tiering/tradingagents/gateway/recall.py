@@ -1,6 +1,7 @@
-"""Copy back into MongoDB (recall) the trimmed documents that a client's command needs.
+"""Copy back into MongoDB (recall) the archived documents that a client's command needs.
 
-This module selects the stubs and enforces the limits on documents and time. `StubKeeper` reinserts the documents.
+This module selects the groups of documents, and enforces the limits on their number and on time. `StubKeeper` reinserts
+the documents.
 """
 
 from __future__ import annotations
@@ -22,20 +23,26 @@ from tiering.tradingagents.gateway.plan.stubs import Document
 from tiering.tradingagents.gateway.stores.state import NEVER, RECALLED, Stub
 
 USE_RESOLUTION = timedelta(minutes=10)
-"""How often the use of recalled documents is recorded."""
+"""How often, at most, the gateway updates the last-used time of documents that it copied back into MongoDB."""
 SCAN_SHARE = 0.5
-"""The fraction of the stubs' documents above which a command counts as a scan rather than as a use of them."""
+"""A command that needs more than this fraction of a collection's archived documents counts as a scan.
+
+A scan does not mark the documents as recently used.
+"""
 UNUSED = NEVER + timedelta(days=1)
-"""The `used_at` value for stubs recalled by a scan. It is so old that the next trim removes their documents again."""
+"""The last-used time given to documents that were copied back into MongoDB only for a scan.
+
+It is so far in the past that the next archiving run removes the documents again.
+"""
 _TIMEOUT_SHARE = 0.8
-"""How much of a command's `maxTimeMS` its recall may take."""
+"""The fraction of a command's `maxTimeMS` that may be spent copying archived documents back into MongoDB."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecallBudget:
-    """The limits of one command's recalls; 0 is no limit.
+    """The most documents and seconds that one command may use to copy archived documents back into MongoDB.
 
-    All clients share the lock `turn`, so a store that hangs blocks only one recall thread.
+    A value of 0 means no limit. All clients share the lock `turn`, so storage that hangs blocks only one worker thread.
     """
 
     documents: int
@@ -44,9 +51,9 @@ class RecallBudget:
 
 
 class CommandRecall:
-    """Recalls the trimmed documents that one client command needs, within a `RecallBudget`.
+    """Copies the archived documents that one client command needs back into MongoDB, within a `RecallBudget`.
 
-    Its methods raise Throttled if the command needs too many documents, and TimedOut when its time is spent.
+    Its methods raise Throttled if the command needs too many documents, and TimedOut when the time limit is reached.
     """
 
     def __init__(self, keeper: StubKeeper, budget: RecallBudget, command: Document) -> None:
@@ -57,14 +64,18 @@ class CommandRecall:
         self.counts: dict[str, int] = {}
 
     def recall(self, namespace: str, reach: Reach) -> None:
-        """Reinsert the trimmed documents that `reach` describes, and record the use of any recalled earlier."""
+        """Copy all archived documents that may match the filter `reach` back into MongoDB.
+
+        Matching documents that are already back are marked as recently used.
+        """
         while self.recall_nearest(namespace, reach):
             pass
 
     def recall_nearest(self, namespace: str, reach: Reach, limit: int = 0, direction: int = 0) -> bool:
-        """Recall up to `limit` stubs that match `reach`, and return whether any needed recalling.
+        """Copy up to `limit` groups of archived documents that match `reach` back into MongoDB.
 
-        A `limit` of 0 means no limit. `direction` 1 takes the oldest stubs first, and -1 the newest.
+        Return whether there were any. A `limit` of 0 means no limit. A `direction` of 1 takes the oldest groups first,
+        and -1 the newest.
         """
         state = self._keeper.state
         query = stub_query(namespace, reach)
@@ -83,7 +94,11 @@ class CommandRecall:
         return bool(stubs)
 
     def put_back(self, namespace: str, stubs: Sequence[Stub], used_at: datetime) -> None:
-        """Recall these stubs, or none of them if they have more documents than the budget has left."""
+        """Copy the given groups of archived documents (stubs) back into MongoDB.
+
+        Raises:
+            Throttled: The command would exceed its limit on documents. None of these groups was copied.
+        """
         needed = sum(self.counts.values()) + sum(stub["count"] for stub in stubs)
         if 0 < self._budget.documents < needed:
             cause = (
@@ -101,7 +116,7 @@ class CommandRecall:
 
     @contextmanager
     def excluding_others(self, namespace: str) -> Iterator[None]:
-        """Keep other clients from recalling during the block."""
+        """Prevent other clients from copying archived documents back into MongoDB during the `with` block."""
         self._take_turn(namespace)
         try:
             yield
@@ -109,12 +124,12 @@ class CommandRecall:
             self._budget.turn.release()
 
     def describe(self) -> str:
-        """Return a log line that says how many documents were recalled, how long that took, and for which command."""
+        """Return a log line with the number of restored documents, the time taken and the command."""
         counts = ", ".join(f"{plural(count, 'document')} into {name}" for name, count in self.counts.items())
         return f"recalled {counts} in {time.monotonic() - self._began:.1f} s for {shape_of(self._command)}"
 
     def _put_back_in_time(self, namespace: str, part: Sequence[Stub], used_at: datetime) -> None:
-        """Recall a batch of stubs in a separate thread, and wait until it finishes or the time limit is reached.
+        """Copy a batch of archived documents back into MongoDB in a separate thread, and wait up to the time limit.
 
         The thread completes the batch even after a timeout.
         """

@@ -1,6 +1,7 @@
-"""Protect trimmed MongoDB documents from being lost in a point-in-time recovery of PostgreSQL.
+"""Keep documents that were moved out of MongoDB from being lost in a point-in-time recovery of PostgreSQL.
 
-The recovery discards the originals that were saved after its target time, so those documents are recalled first.
+The recovery discards the copies that were saved after its target time, so those documents are first copied back into
+MongoDB.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 def warn_of_later_originals(at: datetime) -> list[str]:
-    """Return warnings about the trimmed documents that recovering PostgreSQL to `at` could lose.
+    """Return warnings about archived MongoDB documents that recovering PostgreSQL to the time `at` could lose.
 
     The warnings go into the recovery plan. Only the application's MongoDB server needs to be reachable.
     """
@@ -45,9 +46,9 @@ def warn_of_later_originals(at: datetime) -> list[str]:
 
 
 def recall_later_originals(settings: Settings, stack_dir: Path | None, at: datetime) -> None:
-    """Recall the trimmed documents whose originals were saved after `at`, if that is still possible.
+    """Copy back into MongoDB the archived documents that a recovery of PostgreSQL to `at` would lose.
 
-    The reconciliation reports the remaining ones as lost.
+    A failure is only logged. The reconciliation after the recovery reports the remaining documents as lost.
     """
     try:
         if later := _count_later_originals(settings.platform_url, at):
@@ -61,7 +62,7 @@ def recall_later_originals(settings: Settings, stack_dir: Path | None, at: datet
 
 
 def _count_later_originals(url: SecretStr | None, at: datetime) -> dict[str, dict[object, int]]:
-    """Count the trimmed documents whose originals were saved after `at`, by collection and stub."""
+    """Count the archived documents whose only copy was saved after `at`, by collection and by group."""
     if url is None:
         return {}
     later: dict[str, dict[object, int]] = {}
@@ -80,7 +81,7 @@ def _count_later_originals(url: SecretStr | None, at: datetime) -> dict[str, dic
 
 @contextmanager
 def _running_postgres(stack_dir: Path | None) -> Iterator[None]:
-    """Run the embedded server for the block, if the operator has stopped it for the recovery."""
+    """Start the embedded PostgreSQL server for the duration of the `with` block, if it is currently stopped."""
     has_data = stack_dir and (stack_dir / "postgres" / "PG_VERSION").exists()
     stack = Stack(stack_dir, {"postgres"}) if stack_dir and has_data else None
     if stack is None or stack.pids("postgres"):

@@ -1,4 +1,4 @@
-"""The gateway as a long-running service."""
+"""Run the gateway, Tiering's proxy in front of the application's MongoDB, as a long-running service."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ RETRY_SECONDS = 0.5
 
 
 class LazyOriginals(ExitStack):
-    """A thread-safe callable that opens the `Originals` store on first use, and retries if an earlier call failed."""
+    """A callable that opens the storage of saved MongoDB documents (`Originals`) on first use.
+
+    It is thread-safe, and tries again if an earlier call failed.
+    """
 
     def __init__(self, settings: Settings) -> None:
         super().__init__()
@@ -36,7 +39,12 @@ class LazyOriginals(ExitStack):
         self._originals: Originals | None = None
 
     def __call__(self) -> Originals:
-        """Return the store. Raises PolicyError for an invalid policy file, and BadArgument if it lacks the dataset."""
+        """Return the storage of saved MongoDB documents, opening it if necessary.
+
+        Raises:
+            PolicyError: The policy file is invalid.
+            BadArgument: The policy file lacks the dataset `originals`.
+        """
         with self._lock, ExitStack() as opened:
             if self._originals is None:
                 policies = load_policies(self._settings.policies)
@@ -46,9 +54,10 @@ class LazyOriginals(ExitStack):
 
 
 class Gateway(Service):
-    """Serves clients, and carries out the trims and recalls that other processes ask for.
+    """The MongoDB proxy service. It serves clients, and moves documents out of and back into MongoDB on request.
 
-    It waits while the server is unreachable or has another gateway. Only recalls need the policy and the stores.
+    It waits while MongoDB is unreachable or has another gateway. The policy file and Tiering's databases are needed
+    only to copy documents back.
     """
 
     def __init__(self, report: Reporter, listen: str = "", settings: Settings | None = None) -> None:

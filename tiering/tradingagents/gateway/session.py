@@ -24,27 +24,33 @@ from tiering.tradingagents.gateway.totals import TotalFromStubs
 from tiering.tradingagents.stubs.plan.comparison import MARKERS
 
 KNOWS_STUBS = ("tiering adopt", "tiering backup", "tiering trim")
-"""Applications that read the stubs themselves, and for which nothing is recalled."""
+"""The application names of Tiering's own clients, for which the gateway never restores archived documents.
+
+These clients read the records of archived documents themselves.
+"""
 DUMP_TOOLS = ("mongodump", "mongoexport")
-"""Dump tools, which are exempt from recall limits because they need every document and have no timeout."""
+"""Dump tools, which may restore any number of archived documents because they need all and have no timeout."""
 
 _TOPOLOGY = ("hosts", "passives", "arbiters", "primary", "me", "setName", "setVersion", "electionId", "secondary")
-"""Without these fields of `hello`, a driver sees a standalone server and does not discover its real address."""
+"""The fields that the gateway removes from MongoDB's `hello` reply, so that drivers do not bypass the gateway.
+
+Without these fields, a driver sees a standalone server and does not discover its real address.
+"""
 _STABLE_API = ("apiVersion", "apiStrict", "apiDeprecationErrors")
 _UNAUTHORIZED = 13
 _FAILED = {"code": 96, "codeName": "OperationFailed"}
 _RETRY_TRANSACTION = {"code": 112, "codeName": "WriteConflict", "errorLabels": ["TransientTransactionError"]}
 _STUBS_PER_TRY = (16, 32, 64, 128, 256, 256)
-"""The number of stubs to recall on each successive attempt to answer a read with a limit.
+"""How many groups of archived documents to restore on each successive attempt at a read with a limit.
 
-Several stubs cost little more than one, and documents that are recalled together are inserted in the order of `_id`.
+Several groups cost little more than one, and documents that are restored together are inserted in `_id` order.
 """
 _TRANSACTIONS_MAX = 10_000
 _RECEIVE_BYTES = 100_000
 
 
 class MessageSocket:
-    """A socket that carries whole messages. Every method raises OSError if the connection breaks."""
+    """A socket that sends and receives whole MongoDB messages. Every method raises OSError if the connection breaks."""
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -78,7 +84,7 @@ class MessageSocket:
 
 
 class OpenTransactions:
-    """Detects transactions whose snapshot lacks documents that were recalled after the transaction began.
+    """Detects MongoDB transactions whose snapshot lacks documents that the gateway reinserted after they began.
 
     It remembers the counters in `StubKeeper.recalls` at the start of each transaction.
     """
@@ -88,7 +94,7 @@ class OpenTransactions:
         self._lock = threading.Lock()
 
     def admit(self, command: Document, reach: Mapping[str, Reach], recalls: Mapping[str, int]) -> None:
-        """Raise CommitConflict if a command of a transaction could miss recalled documents."""
+        """Raise CommitConflict if a command in a transaction could miss documents reinserted since it began."""
         key = repr(command.get("lsid"))[:200]
         with self._lock:
             if command.get("startTransaction"):
@@ -108,7 +114,7 @@ class OpenTransactions:
 
 
 class ClientSession:
-    """Relays one client's commands to MongoDB in turn, first recalling the trimmed documents that each needs."""
+    """Relays one client's commands to MongoDB, first copying back any archived documents that a command needs."""
 
     def __init__(
         self,
@@ -130,7 +136,7 @@ class ClientSession:
         self._knows_stubs = self._is_restoring = False
 
     def run(self) -> None:
-        """Serve until a connection closes (OSError) or the client sends something unreadable (Malformed)."""
+        """Relay the client's commands until a connection closes (OSError) or a message is unreadable (Malformed)."""
         try:
             request = self._client.receive()
             self._client.socket.settimeout(None)  # only the first message has a deadline
@@ -209,7 +215,7 @@ class ClientSession:
     def _recall_for_command(
         self, name: str, message: wire.WireMessage, command: Document, recall: CommandRecall
     ) -> bytes | None:
-        """Recall the trimmed documents that a command needs.
+        """Copy the archived documents that a command needs back into MongoDB.
 
         If doing so already produced the command's reply, return it. Otherwise return None, and the caller forwards the
         command.
@@ -259,7 +265,7 @@ class ClientSession:
         analyse: Callable[[], Mapping[str, Reach]],
         recall: CommandRecall,
     ) -> bytes | None:
-        """Run a read with a limit repeatedly, recalling more stubs until no trimmed document could change its result.
+        """Repeat a read with a limit, restoring more archived documents until no others could change its result.
 
         Return the reply, or None if the caller must still forward the command.
         """
@@ -307,9 +313,9 @@ class ClientSession:
             self._run_as_client(command, database, killCursors=collection, cursors=[cursor["id"]])
 
     def _is_allowed(self, namespace: str, command: Document) -> bool:
-        """Return whether this client has any privilege in a database.
+        """Return whether this client has any privilege in the collection's database.
 
-        Nothing is recalled for a client without one: the server will refuse its command anyway.
+        No archived documents are restored for a client without one, because MongoDB will reject its command anyway.
         """
         database = namespace.partition(".")[0]
         if database not in self._may_use:
@@ -328,7 +334,7 @@ class ClientSession:
         return database in self._may_use
 
     def _refuse(self, message: wire.WireMessage, command: Document, error: errors.TieringError) -> bytes:
-        """Build the reply to a command that is not forwarded. As on the server, an error ends a transaction."""
+        """Build the error reply for a command that the gateway rejects, and abort any transaction, as MongoDB would."""
         is_retried = "autocommit" in command and isinstance(error, errors.CommitConflict)
         if "autocommit" in command:
             self._run_as_client(

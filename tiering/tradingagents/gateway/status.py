@@ -1,4 +1,4 @@
-"""The state of a gateway and its collections, read from the server behind it."""
+"""Read the status of the MongoDB gateway, for `tiering gateway status` and for monitoring."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class CollectionCounts:
-    """One collection's document counts in the gateway status. `in_mongodb` includes the `recalled` documents."""
+    """How many of a collection's documents are in MongoDB, are archived (`trimmed`), and were restored (`recalled`).
+
+    `in_mongodb` includes the restored documents.
+    """
 
     collection: str
     in_mongodb: int
@@ -44,18 +47,18 @@ class GatewayStatus:
     counts: Mapping[str, int]
     collections: list[CollectionCounts]
     refused: Mapping[str, str] = field(default_factory=dict)
-    """The collections that are refused because they do not match their stubs, each with the cause."""
+    """The collections that the gateway refuses to serve because its records do not match them, with the reasons."""
     bypassing: list[str] = field(default_factory=list)
-    """The hosts from which the application bypasses the gateway, once trimming has been started."""
+    """The hosts from which the application connects directly to MongoDB. It is empty until archiving has started."""
 
     @property
     def unreachable(self) -> int:
-        """The number of trimmed documents that cannot be recalled because no gateway is running."""
+        """The number of archived documents that the application cannot read because no gateway is running."""
         return 0 if self.running else sum(item.trimmed for item in self.collections)
 
 
 def read_status(server: UpstreamServer) -> GatewayStatus:
-    """Read the status. Changes nothing."""
+    """Read the gateway's status and each collection's document counts from MongoDB, without changing anything."""
     state = GatewayState(server)
     record = state.record()
     collections = []
@@ -81,7 +84,7 @@ def read_status(server: UpstreamServer) -> GatewayStatus:
 
 
 def compare_status(server: UpstreamServer, ledger: Postgres) -> GatewayStatus:
-    """Read the gateway status, with a fresh comparison of the stubs against their markers and the ledger.
+    """Read the gateway's status, and check afresh that each collection matches its records of archived documents.
 
     `read_status` instead reports the mismatches that the gateway last recorded.
     """
@@ -103,9 +106,9 @@ def read_gateway_status(settings: Settings) -> GatewayStatus:
 
 
 def may_have_trimmed_documents(settings: Settings, stores: Stores) -> bool:
-    """Return whether any documents are trimmed from MongoDB, or scheduled to be trimmed.
+    """Return whether any documents have been moved out of MongoDB by the gateway, or are scheduled to be.
 
-    If TIERING_PLATFORM_URL is not set, only the ledger is consulted.
+    If TIERING_PLATFORM_URL is not set, only Tiering's metadata database is consulted.
     """
     if (url := settings.platform_url) is None:
         return has_trimmed(stores)
@@ -116,7 +119,7 @@ def may_have_trimmed_documents(settings: Settings, stores: Stores) -> bool:
 
 @contextmanager
 def open_collector(settings: Settings, stores: Stores) -> Iterator[Callable[[], Sample]]:
-    """Yield the function that the monitor polls, and close its connections on exit."""
+    """Yield a function that returns the gateway's current metrics, and close its MongoDB connections on exit."""
     with closing(UpstreamServer(settings.platform_url, "tiering monitor")) as server:
 
         def collect() -> Sample:
@@ -127,7 +130,7 @@ def open_collector(settings: Settings, stores: Stores) -> Iterator[Callable[[], 
 
 
 def collect_gateway(server: UpstreamServer) -> Sample:
-    """Return the monitor's metrics; none if the gateway is not in use."""
+    """Return the gateway's metrics for monitoring. The result is empty if the gateway is not in use."""
     status = read_status(server)
     if not (status.running or status.collections):
         return Sample({})

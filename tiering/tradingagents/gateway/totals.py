@@ -1,4 +1,4 @@
-"""Answer a counting or grouping command by adding the stubs' statistics to MongoDB's own result."""
+"""Answer a MongoDB count or group command by adding statistics about archived documents to MongoDB's result."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _SUBTOTALS_BYTES_MAX = 8 << 20
 
 
 class TotalFromStubs:
-    """Answers one count or group command.
+    """Answers one count or group command, using stored statistics for the documents that are archived.
 
-    `exchange` sends a request as the client, and `discard` closes the cursor of an answer.
+    `exchange` sends a request over the client's connection, and `discard` closes the cursor of an unused reply.
     """
 
     def __init__(
@@ -33,7 +33,10 @@ class TotalFromStubs:
         self._discard = discard
 
     def answer(self, message: wire.WireMessage, reach: Reach, recall: CommandRecall) -> bytes | None:
-        """Return the reply, after recalling the stubs that cannot be counted. None if all must be recalled."""
+        """Return the command's reply, after restoring only the archived documents that statistics cannot account for.
+
+        Return None if all matching archived documents must be restored instead.
+        """
         namespace = self._total.namespace
         counted, uncounted = self._read_stubs(reach)
         if uncounted and not counted:
@@ -48,7 +51,7 @@ class TotalFromStubs:
             return None if uncounted else self._run(message, counted)
 
     def _read_stubs(self, reach: Reach) -> tuple[list[Stub], list[Stub]]:
-        """Return the stubs that match `reach` in two lists: those countable without a recall, and the rest."""
+        """Split the archived groups that match `reach` into those countable from their statistics, and the others."""
         namespace = self._total.namespace
         stubs = []
         for stub in self._keeper.state.find(stub_query(namespace, reach) | {"used_at": NEVER}, *_FIELDS):
@@ -71,9 +74,9 @@ class TotalFromStubs:
         return counted, uncounted
 
     def _run(self, message: wire.WireMessage, stubs: list[Stub]) -> bytes | None:
-        """Run the command on MongoDB, and return its reply with the stubs' subtotals added.
+        """Run the command on MongoDB, and return its reply with the archived documents' subtotals added.
 
-        Return None if the subtotals cannot be added, or if one of the stubs was recalled in the meantime.
+        Return None if the subtotals cannot be added, or if some of those documents were restored in the meantime.
         """
         total = self._total
         subtotals = total.merge([subtotal for stub in stubs for subtotal in stub["subtotals"]])

@@ -1,4 +1,4 @@
-"""Track the running commands of gateway clients, so that a trim skips documents that may be in use."""
+"""Track the commands that the gateway's clients are running, so that documents in use are not archived."""
 
 from __future__ import annotations
 
@@ -17,16 +17,15 @@ _HANDSHAKE_SECONDS = 0.2
 
 
 class RunningCommands:
-    """A registry of the commands that client sessions are currently running.
+    """A registry of the commands that the gateway's clients are currently running.
 
-    It needs no lock, because each change is a single operation on a dict or list.
-
-    A session registers a command before it queries the stubs, and a trim claims its stubs before `reach_in_use`.
-    So at least one of the two sees the other.
+    It needs no lock, because each change is a single operation on a dict or list. A client's command is registered
+    before it looks for archived documents, and an archiving run claims its documents before it calls `reach_in_use`. At
+    least one of the two therefore sees the other.
 
     Attributes:
-        connections: session → the number that the server gave its connection.
-        counts: events since the start, for the monitor.
+        connections: The MongoDB connection ID of each client session.
+        counts: Counters of commands, restored documents and failures since the start, for monitoring.
     """
 
     def __init__(self) -> None:
@@ -37,7 +36,7 @@ class RunningCommands:
         self._begun: list[Document] | None = None
 
     def begin(self, session: object, command: Document) -> None:
-        """Register a command."""
+        """Record that a client session has started to run a command."""
         self._running[session] = command
         self.counts["commands"] += 1
         if (begun := self._begun) is not None:
@@ -101,7 +100,7 @@ class RunningCommands:
         return bypassing_hosts((op for op in operations if op.get("connectionId") in open_ids), gateway_ids)
 
     def is_dumping(self, server: UpstreamServer) -> bool:
-        """Return whether `mongodump` is connected directly to MongoDB.
+        """Return whether `mongodump` is connected directly to MongoDB, bypassing the gateway.
 
         Such a dump may read the markers and the documents in any order.
         """
@@ -109,7 +108,7 @@ class RunningCommands:
         return bool(dump_ids - {None, *self.connections.copy().values()})
 
     def _is_opaque(self, operation: Document, namespace: str) -> bool:
-        """Return whether the documents that an operation may use are unknown.
+        """Return whether it is impossible to tell which documents a running MongoDB operation uses.
 
         That applies to any transaction, and to a command on the collection from a direct client or a killed gateway.
         """

@@ -1,4 +1,7 @@
-"""Prepare a trim: find documents older than the hot window, verify their saved copies, and build stubs."""
+"""Prepare to move old documents out of MongoDB: find them, verify their saved copies, and describe them.
+
+Each group of documents is described by a small record (a stub), which the gateway then acts on.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +32,10 @@ STUB_BYTES = 1 << 20
 def propose_stubs(
     server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime, saved_until: datetime = LATEST
 ) -> Iterator[tuple[list[Stub], int]]:
-    """Yield batches of proposed stubs for a collection's old documents.
+    """Group a collection's old documents for archiving, and yield batches of the groups' records (stubs).
 
-    Each batch comes with the number of documents that were skipped because their originals were saved after
-    `saved_until`. Every document in a stub has just been read back from the originals, byte for byte.
+    Each batch comes with the number of documents that were skipped because their copies were saved after `saved_until`.
+    The saved copy of every included document has just been read back and compared, byte for byte.
     """
     until = (saved_until - EPOCH) // MICROSECOND
     namespace = window.namespace
@@ -52,7 +55,7 @@ def propose_stubs(
 
 
 def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:
-    """Yield the documents of each future stub."""
+    """Yield a collection's old BSON documents in the groups in which they will be archived."""
     state = GatewayState(server)
     for _, series in groupby(server.find_older(window, stubs.trim_cutoff(now, window.length)), itemgetter("series")):
         for ids in _batch_ids(islice(series, window.keep, None)):
@@ -82,9 +85,9 @@ def stub_of(
     originals: Sequence[Original],
     saved: Mapping[VersionReference, int] | None = None,
 ) -> Stub | None:
-    """Build a proposed stub for documents that are sorted by `_id`.
+    """Build the record (a stub) that will stand in for these documents once they are moved out of MongoDB.
 
-    Documents that a stub cannot describe are omitted. Return None if no document remains.
+    The documents must be sorted by `_id`. Those that a stub cannot describe are omitted. Return None if none remains.
     """
     members = list[Original]()
     ids = list[Any]()

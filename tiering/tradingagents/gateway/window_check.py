@@ -13,7 +13,7 @@ SHIPPED_WINDOWS = tuple(
 
 
 def is_not_yet_created(server: UpstreamServer, namespace: str) -> bool:
-    """Return whether this is a collection from the shipped policy that TradingAgents-CN has not created yet.
+    """Return whether this is a collection from the default policy that TradingAgents-CN has not created yet.
 
     Its absence is not a configuration mistake.
     """
@@ -24,7 +24,7 @@ def is_not_yet_created(server: UpstreamServer, namespace: str) -> bool:
 
 
 def window_problem(server: UpstreamServer, window: HotWindow) -> str:
-    """Explain why a hot window can match no document, and how to correct it.
+    """Explain why an entry under `hot_windows` in the policy file can match no document, and how to correct it.
 
     Return "" if the collection is empty or has a usable time field.
     """

@@ -1,7 +1,7 @@
-"""Keep the documents of another application's MongoDB byte for byte, in the ordinary table dataset `originals`.
+"""Save byte-exact copies of another application's MongoDB documents in the tiered table `originals`.
 
-Start with plan.py and store.py. mirror.py keeps the store up to date with a server, and restore.py rebuilds a server
-from it. Nothing here knows the application. See docs/decisions/0061-originals.md.
+Start with plan.py and store.py. mirror.py keeps the copies up to date with a server, and restore.py rebuilds a server
+from them. Nothing here is specific to one application. See docs/decisions/0061-originals.md.
 """
 
 from lazy_loader import attach_stub

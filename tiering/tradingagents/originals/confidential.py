@@ -1,6 +1,6 @@
-"""Store confidential original documents in the encrypted backup repository (the vault).
+"""Store copies of MongoDB documents that may contain secrets in the encrypted backup repository.
 
-Their rows in the `originals` dataset contain the object's name and a keyed hash instead of the document.
+Their rows in the dataset `originals` contain the encrypted file's name and a keyed hash instead of the document.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tiering.tradingagents.originals.stores.documents import identity_of, split_
 PREFIX = "originals/"
 TIMEOUT_SECONDS = 60
 OBJECT_BYTES_MAX = PART_BYTES + (17 << 20)
-"""The size of a full batch, whose last document may have MongoDB's maximum of 16 MiB."""
+"""The largest size of a file of encrypted documents: a full batch plus one document of MongoDB's maximum size."""
 
 
 class ConfidentialObjects:
@@ -32,7 +32,7 @@ class ConfidentialObjects:
 
     @cached_property
     def vault(self) -> Vault | None:
-        """The vault, or None if no backup key is configured."""
+        """The encrypted backup repository, or None if no backup key is configured."""
         backups = self._stores.open_backups(TIMEOUT_SECONDS)
         return Vault(*backups) if backups else None
 
@@ -41,16 +41,16 @@ class ConfidentialObjects:
         return self.vault.derive_secret(b"originals") if self.vault else b""
 
     def version_of(self, document: bytes) -> str:
-        """Hash a document with a key, so that a password cannot be guessed from its row.
+        """Return a keyed hash of a document. The key prevents anyone from guessing a password from the stored hash.
 
         A new backup key changes every hash, so the documents are then saved again under that key.
         """
         return hmac.digest(self._hash_key, document, "sha256")[:16].hex() if self._hash_key else WITHHELD
 
     def put(self, part: Iterable[Original]) -> Iterator[Original]:
-        """Store documents in the vault, and yield their rows.
+        """Store documents in the encrypted backup repository, and yield references to them without their contents.
 
-        Each person gets a separate object, so that no row names the object after that person's erasure.
+        Each person's documents go into a separate file, so that nothing refers to that file after the person is erased.
         """
         by_subject = defaultdict[str | None, list[Original]](list)
         for original in part:
@@ -60,17 +60,21 @@ class ConfidentialObjects:
             yield from (Original(original.ref._replace(vault=name), b"") for original in originals)
 
     def put_documents(self, documents: Iterable[bytes]) -> str:
-        """Store documents as one new object, and return its name."""
+        """Store BSON documents as one new encrypted file in the backup repository, and return the file's name."""
         name = PREFIX + secrets.token_hex(16)
         self.require_vault().put(name, b"".join(documents))
         return name
 
     def read_object(self, name: str) -> Iterator[bytes]:
-        """Return all documents of an object, also those that no row refers to any longer."""
+        """Return all BSON documents in an encrypted file, including those that no row refers to any longer."""
         return split_documents(self.require_vault().read(name, limit=OBJECT_BYTES_MAX))
 
     def read(self, refs: Iterable[VersionReference]) -> Iterator[Original]:
-        """Yield the given versions, except those whose object is gone. Raises SettingsError without the backup key."""
+        """Read the given document versions from the encrypted backup repository, skipping those whose file is gone.
+
+        Raises:
+            SettingsError: The backup key is not set.
+        """
         by_object = defaultdict[str, dict[str, VersionReference]](dict)
         for ref in refs:
             if ref.vault:
@@ -82,7 +86,7 @@ class ConfidentialObjects:
                         yield Original(match, document)
 
     def require_vault(self) -> Vault:
-        """Return the vault, or raise SettingsError."""
+        """Return the encrypted backup repository, or raise SettingsError if the backup key is not set."""
         if self.vault is None:
             hint = (
                 "Set the variable to your backup key. The settings and accounts of TradingAgents-CN are stored only "

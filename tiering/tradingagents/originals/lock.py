@@ -1,4 +1,7 @@
-"""Synchronise erasures and backups with `tiering adopt` and gateway trims, by taking `Lock.ADOPT`."""
+"""Keep erasures and backups from overlapping with `tiering adopt` or with moving documents out of MongoDB.
+
+All of them use the PostgreSQL advisory lock `Lock.ADOPT`.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +16,21 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres
 
 BACKUP_WAIT_SECONDS = 600
-"""How long a backup waits for a running trim."""
+"""How long a backup waits for a run that is moving documents out of MongoDB."""
 
 
 def wait_for_adoption(stores: Stores, wait_seconds: float) -> None:
-    """Return when no adoption or trim is running. Raises LeaseHeld if the lock stays taken."""
+    """Wait until neither `tiering adopt` nor `tiering gateway trim` is running, or raise LeaseHeld on timeout."""
     with stores.warm.hold_session_lock(Lock.ADOPT, "wait for", "`tiering adopt`", wait_seconds):
         pass
 
 
 @contextmanager
 def lock_for_backup(ledger_url: SecretStr, source: str) -> Iterator[None]:
-    """Block adoptions and trims during a backup, by holding `Lock.ADOPT`.
+    """Block `tiering adopt` and `tiering gateway trim` during a backup, by holding `Lock.ADOPT`.
 
-    This opens its own connection, because a backup has no open stores. Raises CommitConflict if the lock cannot be
-    acquired in time, or is lost.
+    This opens its own PostgreSQL connection, because a backup has none open. Raises CommitConflict if the lock cannot
+    be acquired in time, or is lost.
     """
     with closing(Postgres(ledger_url, "warm PostgreSQL")) as ledger, ExitStack() as held:
         lock = ledger.hold_session_lock(Lock.ADOPT, "back up", source, BACKUP_WAIT_SECONDS)

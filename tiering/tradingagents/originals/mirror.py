@@ -1,7 +1,8 @@
-"""Copy a MongoDB server's new and changed documents into the `originals` dataset, or only compare the two.
+"""Copy a MongoDB server's new and changed documents into the dataset `originals`, or only compare the two.
 
-A collection consists of its documents and of those that its stubs name. Stubs are read first: a recall inserts the
-documents before it changes their stub, and a trim needs the lock that the caller holds, so no document is missed.
+A collection also includes the documents that the gateway has archived. The records of those (the stubs) are read first,
+so that no document is missed: the gateway reinserts documents before it updates their stub, and archiving needs the
+lock that the caller holds.
 """
 
 from __future__ import annotations
@@ -44,17 +45,17 @@ from tiering.tradingagents.stubs.resolve import StubResolver
 from tiering.tradingagents.stubs.stores.record import StubRecord
 
 CATALOG = "$catalog"
-"""The pseudo-namespace under which collection and view definitions are saved, after their documents."""
+"""The fake collection name under which the definitions of collections and views are saved."""
 
 
 @dataclass(frozen=True, slots=True)
 class CollectionRequest:
-    """How to read a collection.
+    """Options for copying one MongoDB collection into Tiering's saved documents.
 
     Attributes:
-        only: a filter for the documents that may have changed. Deletions are detected only without a filter.
-        is_retained: the documents stay in the index, for the caller to read.
-        has_new_layout: unchanged documents are saved again if the layout gives them another time or encryption.
+        only: A filter for the documents that may have changed. Deletions are detected only without a filter.
+        is_retained: Whether to keep the documents in the temporary index, so that the caller can read them.
+        has_new_layout: Whether to save unchanged documents again if they now get another timestamp or encryption.
     """
 
     layout: CollectionLayout
@@ -65,14 +66,14 @@ class CollectionRequest:
 
 @dataclass(slots=True)
 class MirrorCounts:
-    """The numbers of documents that one `OriginalsMirror` pass read, saved, or found deleted or lost.
+    """The numbers of documents that one copy of a MongoDB server read, saved, or found to be deleted or lost.
 
     Attributes:
-        new, changed: the documents that were saved, or would be in a dry run.
-        deleted: those that were marked as deleted, by collection.
-        withheld: confidential ones that cannot be saved without a backup key.
-        lost: trimmed ones that the store lacks.
-        unexamined: the collections that the pass skipped, or compared only in part.
+        new, changed: The documents that were saved, or that would be saved if this were not a dry run.
+        deleted: The documents that were marked as deleted, by collection.
+        withheld: The confidential documents that cannot be saved without a backup key.
+        lost: The documents that were moved out of MongoDB and whose saved copies are missing.
+        unexamined: The names of the collections that were skipped or only partly compared.
     """
 
     documents: int = 0
@@ -85,7 +86,7 @@ class MirrorCounts:
 
 
 def read_catalog(store: Originals, index: VersionIndex, now: datetime) -> dict[str, CollectionShape]:
-    """Return the collection and view definitions that the last complete pass saved, by namespace."""
+    """Return the definitions of the MongoDB collections and views as of the last complete copy, by full name."""
     bounds = [BoundFilter("namespace", "=", (CATALOG,)), BoundFilter("ts", "<=", (EPOCH,))]
     index.add_stored(table.read_refs(store.stores, store.dataset, bounds, now))
     shapes = (decode_shape(original.document) for original in store.fetch(CATALOG, index.unseen_refs(CATALOG), now))
@@ -93,7 +94,7 @@ def read_catalog(store: Originals, index: VersionIndex, now: datetime) -> dict[s
 
 
 def load_index(store: Originals, index: VersionIndex, namespaces: Collection[str], now: datetime) -> None:
-    """Add all rows of some collections to the index, with one query."""
+    """Load references to all saved documents of the given collections into the temporary index, in one query."""
     if namespaces:
         bounds = [BoundFilter("namespace", "=", tuple(namespaces))]
         index.add_stored(table.read_refs(store.stores, store.dataset, bounds, now))
@@ -106,13 +107,14 @@ def uuids_of(shapes: Iterable[CollectionShape], database: str | None = None) -> 
 
 @dataclass
 class OriginalsMirror:
-    """One pass that saves a MongoDB server's documents, unchanged, into the `originals` dataset.
+    """One run that saves unchanged copies of a MongoDB server's documents in the dataset `originals`.
 
-    The pass can be killed and repeated. Unless `is_dry` is set, the caller must hold `Lock.ADOPT`.
+    The run can be killed and repeated. Unless `is_dry` is set, the caller must hold `Lock.ADOPT`.
 
     Attributes:
-        copies: namespaces that may be copies of a trimmed collection. Markers alone do not make them trimmed.
-        known, present: the definitions in the store and on the server.
+        copies: Collections that may have been copied from a collection with archived documents. Copied markers alone do
+            not make them count as having archived documents.
+        known, present: The collection definitions that Tiering has saved, and those now on the server.
     """
 
     store: Originals
@@ -143,7 +145,10 @@ class OriginalsMirror:
         return (before and before.uuid) == (after and after.uuid)
 
     def require_same_databases(self) -> None:
-        """Refuse a database that was lost and set up again. Following it would mark every document as deleted."""
+        """Raise PermanentError if a source database was lost and set up again, or is still being restored.
+
+        Copying from such a database would mark every document as deleted.
+        """
         is_restoring, restored = self.server.last_restore()
         if is_restoring:
             hint = f"Run `tiering adopt restore` again. To abandon the restore instead, drop the collection {RESTORES}."
@@ -196,9 +201,9 @@ class OriginalsMirror:
         return counts
 
     def compare_range(self, namespace: str, layout: CollectionLayout, ids: IdRange) -> None:
-        """Mirror one `_id` range of a collection, including its deletions.
+        """Save the new, changed and deleted documents in one `_id` range of a collection.
 
-        Call this before `run`: it ends by removing the collection from the index.
+        Call this before `run`, because it ends by removing the collection from the temporary index.
         """
         self._require_matching_stubs()
         stores = self.store.stores
@@ -214,7 +219,10 @@ class OriginalsMirror:
         self.index.forget(namespace)
 
     def retain_saved(self, namespace: str, since: int) -> None:
-        """Add the documents and deletion marks that were saved since a time to the index. Call this before `run`."""
+        """Load the documents and deletions that were saved since a given time into the temporary index.
+
+        Call this before `run`.
+        """
         read_refs = partial(table.read_refs, self.store.stores, self.store.dataset)
         bounds = [
             BoundFilter("namespace", "=", (namespace,)),
@@ -237,11 +245,9 @@ class OriginalsMirror:
             self.index.add_deleted(namespace, documents)
 
     def omit_copies(self, namespace: str, preferred: str, request: CollectionRequest) -> None:
-        """Drop from the index the documents of `namespace` whose `_id` exists or existed in `preferred`.
+        """Skip the documents of the collection `namespace` whose `_id` exists or existed in the collection `preferred`.
 
-        Call this last.
-
-        `request` is the one with which `run` has read the `preferred` collection.
+        Call this last. `request` is the one with which `run` has read the `preferred` collection.
         """
         if request.only:
             for part in batch_by_size((document for document, _ in self.index.documents(namespace)), len):
@@ -249,7 +255,7 @@ class OriginalsMirror:
         self.index.omit_copies(namespace, preferred)
 
     def _load_versions(self, namespace: str, layout: CollectionLayout, documents: Sequence[bytes]) -> None:
-        """Add the stored versions of some documents to the index."""
+        """Load references to the saved versions of the given documents into the temporary index."""
         store = self.store
         groups = store.classify(layout, documents, self._registry)
         if refs := [original.ref for group in groups for original in group]:
@@ -263,9 +269,9 @@ class OriginalsMirror:
             yield {original.ref.id: original.document for original in self.store.find(namespace, part, self.now)}
 
     def _differing_stubs(self, namespace: str, ids: IdRange) -> Iterator[Manifest]:
-        """Yield the stub manifests in an `_id` range that refer to anything but the latest stored versions.
+        """Yield the lists of archived documents in an `_id` range that refer to anything but the latest saved versions.
 
-        The documents of the other manifests are marked as seen without being read.
+        The archived documents in the other lists are up to date, and are marked as seen without being read.
         """
         for manifest in self.server.manifests_around(namespace, ids):
             members = [member for member in manifest.members if ids.includes(member.id)]
@@ -291,9 +297,9 @@ class OriginalsMirror:
         return self.server.stubs.read_uuids(STATE_DATABASE, ["stubs"])[0]
 
     def _require_matching_stubs(self) -> None:
-        """Raise an error if a collection's stubs were lost, or restored separately from the collection.
+        """Raise an error if a collection's records of archived documents were lost, or were restored without it.
 
-        The pass would otherwise mistake trimmed documents for deleted documents.
+        The copy would otherwise mistake archived documents for deleted documents.
         """
         if self._are_stubs_checked:
             return
@@ -315,7 +321,7 @@ class OriginalsMirror:
         self._save_collection(namespace, request, self.server.documents(namespace, request.only))
 
     def _save_collection(self, namespace: str, request: CollectionRequest, on_server: Iterable[bytes]) -> None:
-        """Save the new and changed documents among `on_server` and among the index's trimmed documents."""
+        """Save a collection's new and changed documents, both those in `on_server` and those that are archived."""
         for documents in batch_by_size(on_server, len):
             self._save_changed(namespace, request, documents)
 
@@ -374,7 +380,7 @@ class OriginalsMirror:
         self.progress(len(part), f"originals of {namespace}")
 
     def _find_misplaced(self, namespace: str, layout: CollectionLayout, by_id: Mapping[str, bytes]) -> Iterator[str]:
-        """Yield the `_id`s of the documents whose stored time or encryption is not what the layout asks for."""
+        """Yield the `_id`s of the saved documents whose timestamp or encryption differs from what `layout` requires."""
         stored_refs = self.index.latest_refs(namespace, by_id)
         ordinary, confidential = self.store.classify(layout, by_id.values(), self._registry)
         for group, is_encrypted in ((ordinary, False), (confidential, True)):

@@ -1,4 +1,4 @@
-"""Rules for storing MongoDB documents in the `originals` dataset: keys, version references and secrets."""
+"""Work out how to save a copy of a MongoDB document: its key, its timestamp, its owner and whether it is secret."""
 
 from __future__ import annotations
 
@@ -31,10 +31,13 @@ It differs from `EPOCH`, which marks the documents of collections that hold curr
 PART_DOCUMENTS = 20_000
 PART_BYTES = 8 << 20
 TEXT_LENGTH_MAX = 200
-"""Longer keys and `_id`s are hashed, because an index entry of PostgreSQL has at most 2,704 bytes."""
+"""The longest key or `_id` that is stored as is. Longer ones are hashed, to fit into a PostgreSQL index entry."""
 
 ID_TEXT_LENGTH_MAX = 200
-"""A user's ID inside text of up to this length, as in `chat_<ID>`, is a reference. Longer text only mentions them."""
+"""The longest string in which an embedded user ID, as in `chat_<ID>`, links the document to that user.
+
+In longer text, the ID counts only as a mention.
+"""
 
 _CONTAINERS = (dict, list)
 _OBJECT_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
@@ -47,17 +50,17 @@ _SECRET = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class CollectionLayout:
-    """Specifies which fields of a collection's documents determine how their originals are stored.
+    """The settings for saving copies of one MongoDB collection's documents, such as which field is the timestamp.
 
     Fields are dotted paths. Where several are listed, the first that is present in a document is used.
 
     Attributes:
-        keys: the field by which documents are stored together, such as a stock code.
-        time: the field by which they age. Without one they are current state, of which only the last version is kept.
-        subjects: the field that identifies a person, for erasure. Without any, the documents are about nobody.
-        aliases: each known name or id of a person → their id.
-        is_confidential: all documents go to the vault, not only those with a field such as a password.
-        time_format, time_zone: how a time that is not a BSON date is read. Without a format, it is ISO text in UTC.
+        keys: The field by which documents are stored together, such as a stock code.
+        time: The field that determines a document's age. Without one, only each document's last version is kept.
+        subjects: The field that identifies a person, for erasure. If empty, the documents have no personal data.
+        aliases: Maps each known user name or user ID to the user's ID.
+        is_confidential: Whether to encrypt all documents, and not only those with a field such as a password.
+        time_format, time_zone: How to parse a timestamp that is not a BSON date. The default is ISO text in UTC.
     """
 
     keys: tuple[str, ...] = ()
@@ -70,7 +73,7 @@ class CollectionLayout:
 
 
 class IdRange(NamedTuple):
-    """A range of `_id`s as text. A bound is an ObjectId, or empty if there is none."""
+    """A half-open range of `_id`s. Each end is an ObjectId in hexadecimal, or an empty string for no limit."""
 
     begin: str
     end: str
@@ -83,9 +86,9 @@ class IdRange(NamedTuple):
 def locate_document(
     layout: CollectionLayout, identity: str, values: Mapping[str, Any], document: bytes
 ) -> VersionReference:
-    """Build the reference of a document, whose decoded form is `values`.
+    """Build the reference under which a document is saved: its key, timestamp, `_id`, hash, size and owner.
 
-    If the time field is unusable, the time in the document's ObjectId is used.
+    `values` is the decoded document. If its time field is unusable, the time in its ObjectId is used.
     """
     if layout.time:
         time = _first_value(values, (layout.time,))
@@ -123,9 +126,10 @@ def find_people(layout: CollectionLayout, values: Mapping[str, Any]) -> tuple[se
 
 
 def people_of(layout: CollectionLayout, values: Mapping[str, Any]) -> set[str]:
-    """Return the IDs whose erasure removes a document.
+    """Return the user IDs whose erasure would delete this document.
 
-    These are all IDs in it, unless it is owned by an account: one user's erasure must not delete another's document.
+    If a user account owns the document, only its owners are returned, so that erasing one user never deletes another's
+    document. Otherwise, every ID in the document is returned.
     """
     if not layout.subjects:
         return set()
@@ -153,7 +157,7 @@ def _collect_ids(value: Any, owners: set[str], object_ids: set[str], *, is_owner
 
 @lru_cache(maxsize=10_000)
 def _read_field_name(name: str) -> tuple[bool, list[str]]:
-    """Return whether a field names an owner, and the ObjectIds in its name, as in a map by user."""
+    """Return whether a field name denotes the document's owner, like `user_id`, and any ObjectIds in the name."""
     return _OWNER_FIELD.search(name) is not None, _OBJECT_ID.findall(name)
 
 
@@ -170,7 +174,10 @@ def storable_key(text: str) -> str:
 
 
 def has_secret(value: Any) -> bool:
-    """Return whether a field at any depth is named like a secret, and has a non-empty string, binary or container."""
+    """Return whether a document has a non-empty field, at any depth, whose name suggests a secret like `password`.
+
+    Only strings, binary values, subdocuments and arrays count.
+    """
     if isinstance(value, list):
         return any(map(has_secret, value))
     if isinstance(value, dict):
@@ -198,7 +205,10 @@ def _first_value(values: Mapping[str, Any], paths: Iterable[str]) -> Any:
 
 
 def _parse_timestamp(value: Any) -> datetime | None:
-    """Read a date or ISO text. Absurd years are refused, because each would get a partition."""
+    """Convert a datetime or ISO string to UTC. Return None if it is invalid, or outside the years 1971 to 2099.
+
+    Implausible years are rejected because each would get its own partition.
+    """
     if isinstance(value, str):
         with suppress(ValueError):
             value = datetime.fromisoformat(value)
@@ -208,7 +218,7 @@ def _parse_timestamp(value: Any) -> datetime | None:
 
 
 def size_of(ref: VersionReference) -> int:
-    """Return the size of a version, for `batch_by_size`."""
+    """Return the size in bytes of the document that `ref` refers to."""
     return ref.size
 
 

@@ -39,11 +39,11 @@ The validator is not among them: the load bypasses it, and setting it with `coll
 
 @dataclass(slots=True)
 class RestoredCollection:
-    """One restored collection or view.
+    """The result of restoring one MongoDB collection or view from Tiering's saved documents.
 
     Attributes:
-        missing: documents that are known to have existed, but are not stored.
-        problems: why indexes could not be built.
+        missing: The number of documents that are known to have existed, but have no saved copy.
+        problems: Messages about what could not be restored, such as indexes that could not be built.
     """
 
     namespace: str
@@ -63,17 +63,17 @@ def restore(
     at: datetime | None = None,
     layout_of: Callable[[str], CollectionLayout] = lambda namespace: CollectionLayout(),
 ) -> list[RestoredCollection]:
-    """Restore every kept database under its own name, without deleted documents and those of erased people.
+    """Restore all saved MongoDB databases to an empty server, without deleted documents or those of erased people.
 
-    With `at`, dated documents are restored as they were kept at that time, also those that were deleted later.
-    `layout_of` says where a collection's documents name people, also those whose row has no `subject`.
-    Each collection is read back and compared. A killed restore can be run again; nothing is ever dropped.
+    With `at`, documents that have a timestamp are restored as they were saved at that time, even if they were deleted
+    later. `layout_of` tells which fields of a collection identify people. Each collection is read back and compared. A
+    killed restore can be run again, and nothing is ever dropped.
 
     Raises:
-        NotFound: nothing is kept, or not one of the `expected` databases.
-        AlreadyExists: the databases are not empty.
-        SettingsError: the backup key is needed and not set.
-        VerificationError: a collection does not contain exactly what was written.
+        NotFound: No documents are saved, or one of the `expected` databases is not saved.
+        AlreadyExists: The target databases are not empty.
+        SettingsError: The backup key is needed and is not set.
+        VerificationError: A collection does not contain exactly what was written.
     """
     with begin_operation(store.stores, Operation.ADOPT), scratch_database(store.stores.scratch_dir) as scratch:
         index = VersionIndex(scratch)
@@ -115,10 +115,10 @@ def restore(
 
 
 def _load_index_at(store: Originals, index: VersionIndex, at: datetime, now: datetime) -> set[str]:
-    """Add the rows that were saved by a time to the index, and return the collections that had documents.
+    """Load the document versions that were saved by the time `at` into the index, and return their collections.
 
-    A collection of current state keeps only each document's last version, which is used whenever it was saved. If that
-    is a deletion after `at`, the document counts as missing.
+    For a collection without timestamps, only each document's last version exists, so that version is used whenever it
+    was saved. If it is a deletion after `at`, the document counts as missing.
     """
     require_unexpired(store, at)
     until = (at - EPOCH) // MICROSECOND
@@ -201,7 +201,7 @@ def _load_collection(
 
 
 def _finish_collection(server: SourceServer, shape: CollectionShape, result: RestoredCollection) -> None:
-    """Build a collection's indexes, and set its late options."""
+    """Build a restored collection's indexes, and set the options that had to wait until its documents were loaded."""
     for definition in shape.indexes:
         try:
             dump.create_indexes(server, shape.namespace, [definition], shape.options)

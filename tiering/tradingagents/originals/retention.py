@@ -1,4 +1,4 @@
-"""Clean up saved originals: delete outdated document versions, and confidential objects that no row uses."""
+"""Clean up the saved copies of MongoDB documents: delete outdated versions and unused encrypted files."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ class _SupersededRow(NamedTuple):
 
 
 def expire_superseded(store: Originals, server: SourceServer, span: Span, now: datetime) -> int:
-    """Delete outdated document versions in one time range, and return how many were deleted.
+    """Delete the outdated versions of saved documents in one time range, and return how many were deleted.
 
-    A version is deleted only if it was superseded before every backup, and no stub refers to it.
-
-    The caller holds `Lock.ADOPT`, so no trim creates a stub meanwhile. Raises like `corrections.delete`.
+    A version is deleted only if it was replaced before every backup, and no record of archived documents refers to it.
+    The caller must hold `Lock.ADOPT`, so that no documents are archived meanwhile. The errors are the same as for
+    `corrections.delete`.
     """
     stores = store.stores
     dataset = store.dataset
@@ -84,7 +84,7 @@ def expire_superseded(store: Originals, server: SourceServer, span: Span, now: d
 
 
 def require_unexpired(store: Originals, at: datetime) -> None:
-    """Raise NotFound if versions that were current at a time may have expired."""
+    """Raise NotFound if the document versions that were current at the time `at` may already have been deleted."""
     if (until := _expired_until(store)) and at < until:
         hint = f"Nothing was changed. Choose {until.isoformat()} or a later time."
         raise errors.NotFound(
@@ -111,9 +111,9 @@ def _find_horizon(store: Originals, now: datetime) -> datetime:
 def _without_named(
     store: Originals, server: SourceServer, namespace: str, rows: Sequence[_SupersededRow], now: datetime
 ) -> list[_SupersededRow]:
-    """Return the rows whose document version no stub refers to.
+    """Return the saved document versions that no record of archived documents (a stub) refers to.
 
-    This considers the stubs on the server, and the stubs that the ledger could rebuild for a restored dump.
+    This considers the stubs on the server, and the stubs that Tiering could rebuild for a restored dump.
     """
     record = StubRecord(store.stores.warm)
     manifests = chain(
@@ -133,10 +133,10 @@ def _without_named(
 
 
 def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
-    """Delete and count the confidential objects that no row has referred to for `kept_for`.
+    """Delete the files of encrypted documents that have been unused for `kept_for`, and return their number.
 
     The caller must hold `Lock.ADOPT`. `kept_for` is the retention period of backups, because a restored database refers
-    to the objects that existed when it was backed up.
+    to the files that existed when it was backed up.
     """
     stores = store.stores
     vault = store.confidential.vault

@@ -1,8 +1,7 @@
-"""Compare a large collection with its saved originals in slices, which are ranges of `_id`.
+"""Compare a large MongoDB collection with its saved copies, one range of `_id`s (a slice) at a time.
 
-Each round of `tiering adopt follow` compares only some slices, so that it does not hold the lock for long.
-
-A range compares the column `id` as text, so every document and every row belongs to exactly one range.
+Each incremental copy by `tiering adopt follow` compares only some ranges, so that it does not hold the lock for long.
+IDs are compared as text, so every document and every saved copy belongs to exactly one range.
 """
 
 from __future__ import annotations
@@ -17,14 +16,15 @@ from tiering.tradingagents.originals.plan import IdRange
 from tiering.tradingagents.originals.stores import ledger
 
 _POSITIONS = "comparisons"
-"""The name of a ledger value: namespace → the `_id`s at which its running and queued comparisons continue."""
+"""The name under which Tiering stores the `_id` at which each collection's unfinished comparisons continue."""
 
 
 @dataclass(frozen=True, slots=True)
 class SliceLimits:
-    """Limits for comparing in slices: documents per slice, and seconds after which a round starts no extra slice.
+    """Limits on how much of a large collection one incremental copy compares with its saved documents.
 
-    A collection without reliable timestamps is compared in every round, as long as it has at most `small_bytes`.
+    `documents` is the size of each compared range, and after `seconds` no extra range is started. A collection without
+    reliable timestamps is compared in full every time, if it has at most `small_bytes`.
     """
 
     documents: int = 50_000
@@ -35,9 +35,9 @@ class SliceLimits:
 def compare_slices(
     mirror: OriginalsMirror, requests: Mapping[str, CollectionRequest], due: Collection[str], limits: SliceLimits
 ) -> list[str]:
-    """Begin a comparison of the `due` namespaces, and continue each unfinished one by at least one slice.
+    """Start comparing the `due` collections with their saved copies, and continue the unfinished comparisons.
 
-    Return the namespaces whose comparison is still unfinished.
+    Each comparison advances by at least one range of `_id`s. Return the collections that are still unfinished.
     """
     stores = mirror.store.stores
     deadline = time.monotonic() + limits.seconds
@@ -63,7 +63,7 @@ def compare_slices(
 
 
 def _next_range(mirror: OriginalsMirror, namespace: str, begin: str, count: int) -> IdRange:
-    """Return a range with about `count` ObjectIds at most, both on the server and in the store."""
+    """Return the next `_id` range to compare, with at most about `count` documents in MongoDB and in Tiering."""
     on_server = IdRange(begin, mirror.server.find_later_id(namespace, begin, count))
     end = table.find_later_id(mirror.store.stores, mirror.store.dataset, namespace, on_server, count, mirror.now)
     return IdRange(begin, end or on_server.end)

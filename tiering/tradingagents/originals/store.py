@@ -1,8 +1,8 @@
-"""Save byte-exact versions of MongoDB documents in the `originals` dataset, and read them from any tier.
+"""Save byte-exact versions of MongoDB documents in the dataset `originals`, and read them from any tier.
 
-A version of a dated document is never overwritten, and a deletion is one more row. So a reference stays valid whatever
-happens to the document later, also if the server that holds the reference is restored to an earlier time.
-retention.py expires the superseded versions that no stub names.
+A saved version of a document with a timestamp is never overwritten, and a deletion adds a row. A reference to a version
+therefore stays valid, even if the document changes or MongoDB is restored to an earlier time. retention.py deletes the
+outdated versions that nothing refers to.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def has_originals(policies: Policies) -> bool:
 def is_erased(
     registry: ErasureRegistry, layout: CollectionLayout, ref: VersionReference, values: Mapping[str, Any]
 ) -> bool:
-    """Return whether an erasure covers a document, whose decoded form is `values`."""
+    """Return whether a document belongs to a person who has been erased. `values` is the decoded document."""
     names = people_of(layout, values) | ({ref.subject} if ref.subject else set())
     # Both times count: a local time that is stored as UTC can be hours later than an erasure that followed it.
     times = {ref.at, created_at(values) or ref.at}
@@ -81,24 +81,25 @@ class Originals:
         self.confidential = ConfidentialObjects(stores)
 
     def install(self) -> None:
-        """Create the dataset's tables, unless they exist."""
+        """Create the tables that hold the saved copies of MongoDB documents, unless they exist."""
         install_tables(self.stores)
         install_dataset(self.stores, self.dataset)
 
     def is_installed(self) -> bool:
-        """Return whether the dataset's hot table exists."""
+        """Return whether the PostgreSQL table for the saved copies of MongoDB documents exists."""
         with self.stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
             return partitions.relation_exists(connection, self.dataset.hot_table)
 
     def keep(
         self, namespace: str, layout: CollectionLayout, documents: Iterable[bytes], now: datetime
     ) -> list[Original]:
-        """Save documents unless they are stored, and return those that were read back byte for byte, in order.
+        """Save any documents that are not saved yet, and return those whose copies were read back intact, in order.
 
-        Only these may be trimmed. Confidential documents and those of erased people are never among them.
+        Only the returned documents may be deleted from MongoDB. Confidential documents and those of erased people are
+        never returned.
 
         Raises:
-            NotReconciled: a store was restored, so what is read back now may not last.
+            NotReconciled: A database or bucket was restored and has not been checked, so the copies might not last.
         """
         assert layout.time, "current state is overwritten, so a reference to it would not last"
         require_reconciled(self.stores, "keep originals")
@@ -119,10 +120,10 @@ class Originals:
         return verified
 
     def fetch(self, namespace: str, refs: Iterable[VersionReference], now: datetime) -> Iterator[Original]:
-        """Yield exactly these versions, except those of erased people, in no order and in bounded memory.
+        """Yield the given saved document versions, except those of erased people, in any order and in limited memory.
 
         Raises:
-            VerificationError: after the others were yielded, if a version is in no tier.
+            VerificationError: A version is missing from every tier. This is raised after the others have been yielded.
         """
         registry = cache(lambda: read_registry(self.stores))
         lost_count = 0
@@ -141,7 +142,7 @@ class Originals:
             )
 
     def find(self, namespace: str, part: Sequence[VersionReference], now: datetime) -> list[Original]:
-        """Return the stored and intact versions among a batch of references, in the order of `_id`."""
+        """Read the referenced document versions, sorted by `_id`, omitting those that are missing or damaged."""
         originals = list(self.confidential.read(part))
         if table_refs := [ref for ref in part if not ref.vault]:
             originals += table.read_documents(self.stores, self.dataset, namespace, table_refs, now)
@@ -150,7 +151,7 @@ class Originals:
     def classify(
         self, layout: CollectionLayout, documents: Iterable[bytes], registry: ErasureRegistry
     ) -> tuple[list[Original], list[Original]]:
-        """Build an `Original` for each document, and return two lists: ordinary and confidential documents.
+        """Prepare documents for saving, and return two lists: the ordinary documents and those that need encryption.
 
         Documents of erased people are omitted.
         """

@@ -1,4 +1,7 @@
-"""Write and read the rows of the dataset `originals`. Moving them between tiers is the lifecycle's ordinary work."""
+"""Write and read the rows of the dataset `originals`, each of which is a saved version of a MongoDB document.
+
+The rows are moved between tiers like those of any other table.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +36,10 @@ _UPSERT = """INSERT INTO hot.originals SELECT * FROM pg_temp.saved
 
 
 def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Original], *, keeps_older: bool) -> int:
-    """Save rows in one transaction as their documents' latest versions. Return their `saved_at` in microseconds.
+    """Save documents as their latest versions in one transaction, and return the save time in microseconds.
 
-    A version that is saved again gets a new row, because stubs and `restore --at` rely on the first `saved_at`.
+    With `keeps_older`, a version that is saved again gets a new row, because the records of archived documents and
+    `restore --at` rely on the first save time.
     """
     keys, times, ids, versions, sizes, subjects, vaults = zip(*(row.ref for row in rows), strict=True)
     units = sorted(set(map(read_grid(stores, dataset).unit_at, set(times))))
@@ -74,7 +78,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
 
 
 def replace_vault(stores: Stores, dataset: Dataset, old_name: str, new_name: str, now: datetime) -> None:
-    """Make the rows that name one encrypted object name another. Their times of saving stay as they are."""
+    """Point the rows that refer to the encrypted file `old_name` to `new_name`, keeping their save times."""
     names = ("ts", "saved_at", "namespace", "series", "id", "version", "digest", "deleted", "subject", "size")
     select_list = ", ".join(("epoch_us(ts)", "epoch_us(saved_at)", *names[2:]))
     rows = list(select_rows(stores, dataset, select_list, [BoundFilter("vault", "=", (old_name,))], now))
@@ -90,7 +94,7 @@ def replace_vault(stores: Stores, dataset: Dataset, old_name: str, new_name: str
 
 
 def _upsert(connection: Connection, columns: Sequence[Column], values: Mapping[str, Sequence[Any]]) -> None:
-    """Insert or overwrite rows that are given by column. The other columns are NULL."""
+    """Insert or overwrite rows of `originals`. `values` maps column names to values, and other columns are NULL."""
     schema = arrow_schema(columns)
     nulls = [None] * len(values["id"])
     batch = pa.record_batch([values.get(name, nulls) for name in schema.names], schema=schema)
@@ -101,7 +105,7 @@ def _upsert(connection: Connection, columns: Sequence[Column], values: Mapping[s
 
 
 def bounds_around(namespace: str, refs: Sequence[VersionReference]) -> list[BoundFilter]:
-    """Return bounds that include the rows of these references, and few others."""
+    """Return column filters that match the rows of the referenced document versions, and few other rows."""
     times = [ref.at for ref in refs]
     by_column = {"namespace": {namespace}, "series": {ref.key for ref in refs}, "id": {ref.id for ref in refs}}
     bounds = [
@@ -111,13 +115,13 @@ def bounds_around(namespace: str, refs: Sequence[VersionReference]) -> list[Boun
 
 
 def bounds_of_range(namespace: str, ids: IdRange) -> list[BoundFilter]:
-    """Return the bounds of exactly the rows in a range of `_id`s."""
+    """Return column filters that match exactly a collection's saved documents in a range of `_id`s."""
     bounds = [BoundFilter("namespace", "=", (namespace,)), BytewiseBound("id", ">=", (ids.begin,))]
     return [*bounds, BytewiseBound("id", "<", (ids.end,))] if ids.end else bounds
 
 
 def find_later_id(stores: Stores, dataset: Dataset, namespace: str, ids: IdRange, count: int, now: datetime) -> str:
-    """Return the ObjectId that is `count` rows after the start of a range; empty if the range has fewer."""
+    """Return the saved ObjectId that comes `count` rows after the start of a range, or "" if the range has fewer."""
     bounds = [*bounds_of_range(namespace, ids), BytewiseBound("id", ">", (ids.begin,))]
     clauses = f"AND regexp_full_match(id, '{OBJECT_ID_PATTERN}') ORDER BY id LIMIT 1 OFFSET {count - 1:d}"
     rows = list(select_rows(stores, dataset, "id", bounds, now, clauses=clauses))
@@ -127,7 +131,10 @@ def find_later_id(stores: Stores, dataset: Dataset, namespace: str, ids: IdRange
 def read_refs(
     stores: Stores, dataset: Dataset, bounds: Sequence[BoundFilter], now: datetime, ids: Sequence[str] = ()
 ) -> Iterator[tuple[str, VersionReference, int]]:
-    """Yield the namespace, reference and time of saving, in microseconds, of the rows within bounds in any tier."""
+    """Yield (collection, reference, save time) for the saved documents in any tier that match the filters `bounds`.
+
+    Save times are in microseconds since 1970.
+    """
     select_list = f"namespace, epoch_us(saved_at), series, epoch_us(ts), id, {VERSION}, size, subject, vault"
     for namespace, saved_at, key, at, *rest in select_rows(stores, dataset, select_list, bounds, now, ("id", ids)):
         yield namespace, VersionReference(key, EPOCH + timedelta(microseconds=at), *rest), saved_at
@@ -149,7 +156,7 @@ def read_saved_times(
 def read_documents(
     stores: Stores, dataset: Dataset, namespace: str, refs: Sequence[VersionReference], now: datetime
 ) -> Iterator[Original]:
-    """Yield the given versions from any tier, omitting those that are missing or fail their hash."""
+    """Read the referenced document versions from any tier, omitting those that are missing or have a wrong hash."""
     pending = {(ref.key, ref.at, ref.version): ref for ref in refs}
     versions = VERSION, [ref.version for ref in refs]
     rows = select_rows(

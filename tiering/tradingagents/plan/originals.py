@@ -8,16 +8,19 @@ from typing import NamedTuple
 
 DELETED = "deleted"
 WITHHELD = "withheld"
-"""Special versions, used instead of a hash: the document was deleted, or exists but could not be saved."""
+"""The placeholder that replaces a document's hash if the document exists but could not be saved.
+
+Similarly, `DELETED` replaces the hash of a document that was deleted.
+"""
 
 
 class VersionReference(NamedTuple):
-    """Names one version of a document, and says where it is stored.
+    """Identifies one saved version of a MongoDB document, and says where it is stored.
 
     Attributes:
-        id: the `_id` as text.
-        version: the hash of its bytes, `DELETED` or `WITHHELD`.
-        vault: the encrypted object that has the bytes, if they are confidential.
+        id: The document's `_id` as text.
+        version: The hash of the document's bytes, or `DELETED` or `WITHHELD`.
+        vault: For a confidential document, the name of the encrypted file that contains it.
     """
 
     key: str
@@ -30,7 +33,7 @@ class VersionReference(NamedTuple):
 
 
 class Original(NamedTuple):
-    """One version of a document, with its BSON."""
+    """A saved, byte-exact copy of one version of a MongoDB document: its reference and its BSON."""
 
     ref: VersionReference
     document: bytes

@@ -1,8 +1,9 @@
-"""Generate deterministic sample data for the datasets of the shipped policy, across the age ranges of all tiers.
+"""Generate deterministic sample data for the built-in trading datasets, with rows old enough for every tier.
 
-The same seed, time and scale always give the same rows. Units that have rows or have left the hot tier are skipped, so
-seeding is idempotent. Everything goes into the hot tier, tables by COPY, and the lifecycle flows move it later.
-Market data is generated here, the rest in users.py and documents.py. removal.py is the inverse.
+The same seed, time and scale always give the same rows. Time ranges that already have rows or have been moved are
+skipped, so seeding is idempotent. All data is written to the hot tier, and the usual flows move it later.
+
+Market data is generated here, and the rest in users.py and documents.py. removal.py removes the samples again.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from tiering.tradingagents.seed.records import SeedRecord, append_seed_record
 from tiering.tradingagents.seed.result import SeedResult
 
 SYMBOLS_PER_CHUNK = 250
-"""Symbols per chunk. This bounds memory at any scale, to about 100,000 rows or 20 MB."""
+"""The number of stock symbols to generate rows for at a time. It limits memory to about 100,000 rows or 20 MB."""
 
 INDICATORS = ("sma_20", "ema_12", "rsi_14", "macd")
 HOURS = 7
@@ -50,7 +51,8 @@ Progress = Callable[[str, int], None]
 class SeedScale:
     """The amount of sample data to generate.
 
-    If `rows` is set, at least that many minute bars are generated. Otherwise each age range gets `days` days or units.
+    If `rows` is set, at least that many one-minute price bars are generated. Otherwise, each tier gets `days` days or
+    time ranges of data.
     """
 
     symbols: int = 20
@@ -67,12 +69,12 @@ class SeedScale:
 def seed(
     stores: Stores, now: datetime, scale: SeedScale, progress: Progress = lambda *_: None, data_class: str | None = None
 ) -> list[SeedResult]:
-    """Seed the datasets of `choose_datasets`. Ages count back from `now`; no row is newer.
+    """Fill the built-in trading datasets with sample data that is dated up to `now`.
 
     Raises:
-        ValueError: the scale is not positive.
-        BadArgument: no dataset has a generator.
-        NotFound: a dataset is not installed.
+        ValueError: A number in `scale` is not positive.
+        BadArgument: The policy has no dataset for which samples can be generated.
+        NotFound: A dataset is not installed.
     """
     if scale.symbols < 1 or scale.days < 1 or (scale.rows is not None and scale.rows < 1):
         raise ValueError("symbols, days and rows must be at least 1")
@@ -113,7 +115,7 @@ def choose_datasets(stores: Stores, data_class: str | None) -> tuple[list[Datase
 
 
 def list_filled_datasets(stores: Stores) -> list[str]:
-    """Name the tiered datasets and the shipped state tables that have data, which may be earlier samples."""
+    """List the tiered datasets and built-in tables that already contain data, which may be earlier samples."""
     state_names = trading_datasets(stores.policies, users.STATE_TABLES)
     names = []
     for dataset in stores.policies.datasets:
@@ -133,7 +135,7 @@ def _has_data(stores: Stores, dataset: Dataset) -> bool:
 
 
 def units_to_seed(dataset: Dataset, now: datetime, scale: SeedScale) -> list[Unit]:
-    """List the units that seeding would fill in an empty dataset, oldest first."""
+    """List the time ranges that `tiering seed` would fill in an empty dataset, oldest first."""
     if dataset.name in RECIPES:
         instants = RECIPES[dataset.name][0](dataset, now, scale)
         return sorted({Unit(dataset.name, *unit_bounds(instant, dataset.unit)) for instant in instants})
@@ -145,7 +147,7 @@ def units_to_seed(dataset: Dataset, now: datetime, scale: SeedScale) -> list[Uni
 def seed_dataset(
     stores: Stores, name: str, now: datetime, scale: SeedScale, progress: Progress = lambda *_: None
 ) -> SeedResult:
-    """Seed one dataset, with one transaction per unit."""
+    """Fill one dataset with sample data, one time range at a time. A table's range is loaded in one transaction."""
     dataset = lifecycle.require_dataset(stores, name)
     if dataset.form is not Form.TABLE:
         return _seed_units(stores, dataset, now, scale, progress)
@@ -167,7 +169,7 @@ def seed_dataset(
 
 
 def _seed_units(stores: Stores, dataset: Dataset, now: datetime, scale: SeedScale, progress: Progress) -> SeedResult:
-    """Seed a dataset of documents or files, unit by unit, oldest first."""
+    """Fill a dataset of MongoDB documents or files with sample data, one time range at a time, oldest first."""
     units = units_to_seed(dataset, now, scale)
     occupied = {residence.unit.begin for residence in lifecycle.survey_dataset(stores, dataset)[0]}
     new_units = [unit for unit in units if unit.begin not in occupied]
@@ -257,7 +259,7 @@ def generate_documents(dataset: Dataset, record: SeedRecord, unit: Unit) -> Iter
 
 
 def generate_state(record: SeedRecord) -> pa.Table:
-    """Generate the sample rows of a state table, with the parameters of a recorded seeding run."""
+    """Generate the sample user settings, positions or alerts that a recorded `tiering seed` run produces."""
     return users.state_table(record.dataset, record.now, SeedScale(record.symbols).users, record.seed)
 
 
@@ -418,6 +420,6 @@ RECIPES: dict[str, tuple[Callable[..., list[datetime]], Callable[..., Iterator[p
     "user_activity": (_sample_units, _generate_activity),
     "audit_log": (_sample_units, _generate_audit_log),
 }
-"""Table dataset → a function that lists the times of its periods, and one that generates the rows of a period."""
+"""Maps each table to two functions: one chooses the dates of its sample data, and one generates a date's rows."""
 
 SEEDABLE = (*RECIPES, *samples.SHAPES, *documents.FILES)

@@ -1,4 +1,4 @@
-"""Compute what seeding writes without reading a store, so that the demo knows which results to expect."""
+"""Predict which sample data `tiering seed` writes, without reading it, so that the demo can check its results."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TradingSampleData:
     scale: SeedScale
 
     def load(self, stores: Stores, now: datetime, data_class: str) -> list[SeedResult]:
-        """Write the data of one class into the hot tier."""
+        """Write the sample data for the datasets of one data class into the hot tier."""
         results = seed(stores, now, self.scale, data_class=data_class)
         return [result for result in results if result.dataset in SEEDABLE]
 
@@ -32,20 +32,20 @@ class TradingSampleData:
         return dataset.name in SEEDABLE
 
     def units(self, dataset: Dataset, now: datetime) -> list[Unit]:
-        """List a dataset's units, oldest first."""
+        """List the time ranges of a dataset that get sample data, oldest first."""
         return units_to_seed(dataset, now, self.scale)
 
     def user_names(self) -> set[str]:
-        """Return all users. Each has rows in the state tables."""
+        """Return the names of all sample users. Each has settings, positions and alerts."""
         return {user_name(number) for number in range(self.scale.users)}
 
     def users_in_unit(self, dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
-        """Return the users who have rows in a unit."""
+        """Return the sample users who have rows in the given time range of a dataset."""
         # A past unit no longer depends on `now`, so its cached result can be reused.
         return _users_in_unit(dataset, unit, min(now, unit.end), self.scale)
 
     def files_per_unit(self, dataset: Dataset) -> int:
-        """Return the number of files in each unit of a files dataset."""
+        """Return the number of sample files that are generated for each time range of a dataset of files."""
         return documents.FILES[dataset.name][1]
 
 

@@ -27,7 +27,7 @@ FILES = {
     "model_artifacts": ("bin", 1, 200_000),
     "training_sets": ("bin", 1, 200_000),
 }
-"""File dataset → the extension, the number of files per unit, and their maximum size in bytes."""
+"""Maps each dataset of sample files to its file extension, files per time range, and maximum file size in bytes."""
 
 BATCH_DOCUMENTS = 1000
 MS = timedelta(milliseconds=1)
@@ -36,9 +36,9 @@ MS = timedelta(milliseconds=1)
 def load_documents(
     stores: Stores, dataset: Dataset, unit: Unit, now: datetime, counts: tuple[int, int], seed: int
 ) -> int:
-    """Insert a unit's missing documents and return their number. The newest document is dated exactly `now`.
+    """Insert the missing sample documents of one time range, and return their number.
 
-    `counts` is the number of symbols and of users.
+    No document is dated after `now`. `counts` is the number of stock symbols and the number of users.
     """
     hot = hot_collection(stores, dataset)
     remaining_documents = make_documents(dataset, unit, now, counts, seed)
@@ -51,7 +51,7 @@ def load_documents(
 def make_documents(
     dataset: Dataset, unit: Unit, now: datetime, counts: tuple[int, int], seed: int
 ) -> Iterator[Document]:
-    """Generate the documents of a unit."""
+    """Generate the sample MongoDB documents for one time range of a dataset."""
     for number in range(max(1, round(SHAPES[dataset.name][1] * counts[0]))):
         yield make_document(dataset, unit, number, now, counts, seed)
 
@@ -59,7 +59,7 @@ def make_documents(
 def make_document(
     dataset: Dataset, unit: Unit, number: int, now: datetime, counts: tuple[int, int], seed: int
 ) -> Document:
-    """Generate one document. Its random values depend only on the seed, the unit and its number."""
+    """Generate one sample document, whose random values depend only on the seed, the time range and `number`."""
     name = f"{seed} {unit.name} {number}"
     rng = Random(name)
     end = min(unit.end, now + MS)
@@ -69,7 +69,7 @@ def make_document(
 
 
 def make_files(dataset: Dataset, unit: Unit, now: datetime, seed: int) -> Iterator[tuple[str, datetime, bytes]]:
-    """Generate the key, date and contents of each file of a unit."""
+    """Yield (S3 key, date, contents) for each sample file in one time range of a dataset."""
     kind, count, size_max = FILES[dataset.name]
     for number in range(count):
         rng = Random(f"{seed} {unit.name} {number}")
@@ -79,10 +79,10 @@ def make_files(dataset: Dataset, unit: Unit, now: datetime, seed: int) -> Iterat
 
 
 def load_files(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, seed: int) -> int:
-    """Upload a unit's files, and record their intended dates in the ledger.
+    """Upload the sample files of one time range, and record their backdated times in Tiering's metadata database.
 
-    An object store dates an object by its upload and resets that date when the storage class changes, so the ledger
-    holds the age of imported objects.
+    The dates must be recorded there, because S3 dates an object by its upload, and resets that date when the storage
+    class changes.
     """
     records = []
     for key, at, data in make_files(dataset, unit, now, seed):

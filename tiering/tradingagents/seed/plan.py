@@ -13,7 +13,7 @@ from tiering.policy.spans import in_utc, subtract_span, unit_bounds
 
 SESSION_BEGIN = time(14, 30)
 SESSION_MINUTES = 390
-"""A trading session as minute bars: 14:30 to 21:00 UTC."""
+"""The length in minutes of a sample trading session, which runs from 14:30 to 21:00 UTC."""
 
 EDGE = timedelta(days=4)
 """The margin between sample days and a range's boundaries, so that a holiday cannot shift them into another tier."""
@@ -64,10 +64,10 @@ def trading_days(dataset: Dataset, now: datetime, per_range: int) -> list[dateti
 
 
 def sample_units(dataset: Dataset, now: datetime, per_range: int) -> list[tuple[datetime, datetime]]:
-    """Choose up to `per_range` units in each age range, oldest first, each once.
+    """Choose up to `per_range` time ranges to fill with samples for each tier, and return them oldest first.
 
-    The hot range gets its newest units, up to the one that contains `now`, the reference time for all ages. The other
-    units lie entirely inside their range, away from its boundaries.
+    The hot tier gets the newest time ranges, up to the one that contains `now`. The other time ranges lie well inside
+    their tier's range of ages.
     """
     now = in_utc(now)
     newest, *older = _dataset_age_ranges(dataset, now)[::-1]
@@ -98,12 +98,12 @@ def _dataset_age_ranges(dataset: Dataset, now: datetime) -> list[AgeRange]:
 
 
 def days_for_rows(rows: int, symbols: int, ranges: int) -> int:
-    """Return how many days per age range give at least `rows` minute bars."""
+    """Return how many days of sample data each tier needs for a total of at least `rows` one-minute price bars."""
     return max(1, ceil(rows / (symbols * SESSION_MINUTES * max(1, ranges))))
 
 
 def report_dates(dataset: Dataset, now: datetime) -> list[datetime]:
-    """List the publication date of each quarter published within the retention period or the year before."""
+    """List the publication dates of sample quarterly reports, from a year before the retention period until `now`."""
     now = in_utc(now)
     oldest = age_ranges(dataset.policy, now)[0].begin
     dates = []

@@ -18,11 +18,12 @@ ACTION = "seed"
 class SeedRecord:
     """The parameters with which one `tiering seed` run generated one dataset's samples.
 
-    They reproduce the samples without the policy, which may have changed since.
+    They reproduce the samples without the policy file, which may have changed since.
 
     Attributes:
-        periods: the units that it fills, each with the times of a table's periods. A state table has none.
-        checksum: a hash of the first rows. It differs if an upgrade, of NumPy for example, has changed the generator.
+        periods: The time ranges that were filled, each with the dates of a table's rows. It is empty for a table that
+            is not tiered.
+        checksum: A hash of the first rows, which shows whether an upgrade, such as of NumPy, has changed the generator.
     """
 
     dataset: str
@@ -34,7 +35,10 @@ class SeedRecord:
 
 
 def append_seed_record(stores: Stores, record: SeedRecord) -> None:
-    """Record a run. Call it before the first write, so that the rows of a killed run can be removed too."""
+    """Record the parameters of a `tiering seed` run in the audit trail.
+
+    Call this before writing any samples, so that the rows of a killed run can be removed too.
+    """
     units = [[unit.begin, unit.end, *times] for unit, times in record.periods.items()]
     details = {"at": record.now, "symbols": record.symbols, "seed": record.seed, "checksum": record.checksum}
     with stores.warm.transaction("record the seeding of", record.dataset) as connection:
@@ -42,7 +46,7 @@ def append_seed_record(stores: Stores, record: SeedRecord) -> None:
 
 
 def read_seed_records(stores: Stores) -> dict[str, list[SeedRecord]]:
-    """Return the records of all runs by dataset."""
+    """Return the recorded parameters of all `tiering seed` runs, by dataset."""
     with stores.warm.transaction("list", "the runs of seed", read_only=True) as connection:
         rows = list_audit_details(connection, ACTION)
     records: dict[str, list[SeedRecord]] = {}

@@ -1,7 +1,8 @@
-"""Remove what `seed` wrote, from every tier.
+"""Remove the sample data that `tiering seed` wrote, from every tier.
 
-The rows are generated again from the records of the runs. A stored row is removed only if it equals one of them in
-every column, and a document or file in every byte. A key, a symbol or `source = 'seed'` would also match a user's rows.
+The samples are generated again from the recorded parameters. A stored row is removed only if it equals a sample in
+every column, and a document or file only if it is equal in every byte. Matching by key, symbol or `source = 'seed'`
+could also remove a user's own rows.
 """
 
 from __future__ import annotations

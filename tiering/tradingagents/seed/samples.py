@@ -1,4 +1,4 @@
-"""Generate sample documents, modelled on the platform's collections with their mixed types and schema drift.
+"""Generate sample documents that imitate TradingAgents-CN's collections, including their inconsistent types.
 
 Fields are missing, numbers appear as strings, and integers appear among doubles, because moves must preserve all that.
 Each document has its own random generator and is independent of the others. Research reports are few and large, and
@@ -76,7 +76,7 @@ def _sentiment_of(score: float | Decimal) -> str:
 
 
 def news(draw: DocumentSampler) -> Document:
-    """An article of 1 to 4 KB. General market news has no symbol."""
+    """Generate a sample news article of 1 to 4 KB. General market news has no stock symbol."""
     scores: list[float | Decimal] = [round(draw.rng.uniform(-1, 1), 3), 0, 1, Decimal("0.25")]
     score = draw.rng.choice(scores)
     # A small unit whose scores all had another type than the declared one would fail its checkpoint.
@@ -109,7 +109,7 @@ def news(draw: DocumentSampler) -> Document:
 
 
 def social_post(draw: DocumentSampler) -> Document:
-    """A post, with its author and engagement as subdocuments."""
+    """Generate a sample social media post, with its author and engagement figures as subdocuments."""
     likes: Any = draw.rng.choice([draw.rng.randrange(5000), float(draw.rng.randrange(100)), 2**33])
     return {
         "message_id": f"m-{draw.at:%Y%m%d%H}-{draw.number}-{draw.rng.randrange(10**6)}",
@@ -140,7 +140,7 @@ def social_post(draw: DocumentSampler) -> Document:
 
 
 def social_sentiment(draw: DocumentSampler) -> Document:
-    """A symbol's sentiment on one platform over 15 minutes."""
+    """Generate a sample document with a stock's sentiment on one social media site over 15 minutes."""
     return {
         "symbol": draw.symbol,
         "platform": draw.rng.choice(("weibo", "xueqiu")),
@@ -152,7 +152,7 @@ def social_sentiment(draw: DocumentSampler) -> Document:
 
 
 def analysis_session(draw: DocumentSampler) -> Document:
-    """An analysis session. A running session has no completion time."""
+    """Generate a sample stock analysis session. A session that is still running has no completion time."""
     is_done = draw.chance(0.8)
     progress: Any = 100 if is_done else round(draw.rng.uniform(0, 99), 1)
     session: Document = {
@@ -168,7 +168,7 @@ def analysis_session(draw: DocumentSampler) -> Document:
 
 
 def analysis_result(draw: DocumentSampler) -> Document:
-    """An analysis result. Its decision is a subdocument whose target price varies in type."""
+    """Generate a sample stock analysis result, whose target price deliberately varies in type between documents."""
     price = round(draw.rng.uniform(5, 500), 2)
     targets: tuple[Any, ...] = (price, int(price), Decimal(f"{price:.2f}"), None, f"{price}元")
     return {
@@ -192,7 +192,7 @@ def analysis_result(draw: DocumentSampler) -> Document:
 
 
 def research_report(draw: DocumentSampler) -> Document:
-    """A report of 20 to 80 KB: sections of Markdown."""
+    """Generate a sample research report of 20 to 80 KB, made of sections of Markdown."""
     size = draw.rng.randrange(6_000, 24_000) // len(SECTIONS)
     return {
         "report_id": f"report-{draw.at:%Y%m%d}-{draw.number:04d}",
@@ -209,7 +209,7 @@ def research_report(draw: DocumentSampler) -> Document:
 
 
 def trading_signal(draw: DocumentSampler) -> Document:
-    """A signal; prices keep the type of the feed they came from."""
+    """Generate a sample trading signal, whose price deliberately varies in type between documents."""
     prices: tuple[Any, ...] = (Decimal("12.3400"), 12.34, 12, "12.34", {"low": 12.0, "high": 12.5})
     return {
         "symbol": draw.symbol,
@@ -230,4 +230,4 @@ SHAPES: dict[str, tuple[Callable[[DocumentSampler], Document], float]] = {
     "research_reports": (research_report, 0.05),
     "trading_signals": (trading_signal, 0.5),
 }
-"""Collection → its generator, and the number of documents per unit and symbol."""
+"""Maps each collection to its generator of sample documents, and to the documents per time range and symbol."""

@@ -30,7 +30,7 @@ MS = timedelta(milliseconds=1)
 
 
 def activity(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.Table]:
-    """Generate a unit of `user_activity`."""
+    """Generate the sample rows of the table `user_activity` for one time range."""
     rows = []
     for rng, at, user in _row_inputs(unit, now, users, seed):
         action = rng.choice(ACTIONS)
@@ -52,7 +52,7 @@ def activity(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.Ta
 
 
 def audit_log(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.Table]:
-    """Generate a unit of `audit_log`, including system events and failures."""
+    """Generate the sample rows of the table `audit_log` for one time range, including system events and failures."""
     rows = []
     for rng, at, user in _row_inputs(unit, now, users, seed):
         kind, action = rng.choice(OPERATIONS)
@@ -82,7 +82,7 @@ STATE_TABLES = {
     "positions": ("user_id", "symbol", "quantity", "avg_price", "currency", "opened_at", "updated_at"),
     "alert_triggers": ("alert_id", "user_id", "symbol", "condition", "threshold", "is_active", "updated_at"),
 }
-"""State table → the columns of its samples."""
+"""Maps each table of current user data (settings, positions, alerts) to the columns of its sample rows."""
 
 
 def state_table(name: str, now: datetime, users: int, seed: int) -> pa.Table:
@@ -96,7 +96,10 @@ def state_table(name: str, now: datetime, users: int, seed: int) -> pa.Table:
 
 
 def load_state(stores: Stores, now: datetime, users: int, seed: int, names: Collection[str] = STATE_TABLES) -> int:
-    """Fill the named state tables, and return the number of new rows. Existing rows are left unchanged."""
+    """Insert sample user settings, positions or alerts into the named tables, and return the number of new rows.
+
+    Existing rows are left unchanged.
+    """
     count = 0
     with stores.hot.transaction("seed", "state tables") as connection:
         for name in names:
@@ -122,7 +125,7 @@ def _state_rows(user: str, rng: Random, now: datetime) -> Iterator[tuple[str, tu
 
 
 def _row_inputs(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[tuple[Random, datetime, str]]:
-    """Yield each row's random generator, timestamp and user. The newest row of the newest unit is dated `now`."""
+    """Yield (random generator, timestamp, user) for each sample row of a time range. No row is dated after `now`."""
     end = min(unit.end, now + MS)
     for number in range(users * ROWS_PER_USER):
         rng = Random(f"{seed} {unit.name} {number}")

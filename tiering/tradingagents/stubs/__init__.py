@@ -1,11 +1,11 @@
-"""Read and check stubs, the records that the gateway keeps for documents trimmed (moved out) from MongoDB.
+"""Read and check the gateway's records of the documents that it has archived, that is, moved out of MongoDB.
 
-Stubs are stored on the application's server. They refer to the saved originals, the documents' only copy.
+Each group of archived documents has a record, called a *stub*, on the application's MongoDB server. The stub's
+*manifest* lists the documents' saved copies, which are their only copies. Each stub also has a *marker* in the
+application's own database, so that dumps include it. Tiering's metadata database keeps the manifests too, so that the
+stubs of any dump can be rebuilt.
 
-A stub's *manifest* names its originals. A *marker* of each stub is in the application's own database, and so in its
-dumps. The ledger has a *record* of the manifests, from which the stubs of any dump can be rebuilt.
-
-Start with plan/manifest.py and plan/comparison.py, then check.py.
+Start with plan/manifest.py and plan/comparison.py, and then read check.py.
 """
 
 from lazy_loader import attach_stub

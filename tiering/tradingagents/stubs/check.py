@@ -1,4 +1,4 @@
-"""Check that every document trimmed from MongoDB still has its saved original.
+"""Check that every document that the gateway moved out of MongoDB still has its saved copy.
 
 This is used by `fsck`, `reconcile`, `delete` and the verification of backups.
 """
@@ -33,7 +33,7 @@ ManifestFilter = Callable[[str, Manifest], bool]
 
 @dataclass(frozen=True, slots=True)
 class UnresolvedStubs:
-    """A count of one collection's trimmed documents whose originals are missing from every tier, with an example."""
+    """The number of a collection's archived documents whose saved copies are missing, with one example."""
 
     namespace: str
     documents: int
@@ -46,9 +46,9 @@ class UnresolvedStubs:
 def resolve_stubs(
     stores: Stores, stubs: ServerStubs | None, now: datetime, is_wanted: ManifestFilter = lambda *_: True
 ) -> Iterator[tuple[str, ResolvedStub]]:
-    """Look up the saved originals of each stub, and yield its namespace with the result.
+    """Look up the saved copies for each group of archived documents, and yield (collection, result) pairs.
 
-    The stubs come from the server or, if `stubs` is None, from the ledger's record.
+    The groups are read from MongoDB or, if `stubs` is None, from Tiering's metadata database.
     """
     record = StubRecord(stores.warm)
     for name in sorted(stubs.namespaces() if stubs else record.identities()):
@@ -59,7 +59,7 @@ def resolve_stubs(
 
 
 def find_unresolved(stores: Stores, stubs: ServerStubs | None, now: datetime) -> list[UnresolvedStubs]:
-    """List the collections with stubs whose originals are in no tier."""
+    """List the collections that have archived documents whose saved copies are missing from every tier."""
     unresolved: dict[str, UnresolvedStubs] = {}
     for name, resolved in resolve_stubs(stores, stubs, now):
         if missing := resolved.missing:
@@ -74,9 +74,9 @@ def find_unresolved(stores: Stores, stubs: ServerStubs | None, now: datetime) ->
 def trimmed_refs(
     stores: Stores, stubs: ServerStubs, namespace: str, now: datetime, only: Document | None = None
 ) -> Iterator[VersionReference]:
-    """Yield the versions that are trimmed or about to be.
+    """Yield references to a collection's documents that have been moved out of MongoDB, or are about to be.
 
-    Erased versions are omitted. A version that is in no tier has an empty hash.
+    Documents of erased people are omitted. The reference has an empty hash if the saved copy is missing.
     """
     if namespace in stubs.namespaces([namespace.partition(".")[0]]):
         for resolved in StubResolver(stores, namespace, now).resolve(stubs.manifests(namespace, only)):
@@ -84,7 +84,7 @@ def trimmed_refs(
 
 
 def check_stubs(stores: Stores, now: datetime) -> list[FsckFinding]:
-    """Return `tiering fsck` findings for stubs that do not match their collection, or whose originals are missing."""
+    """Check the documents archived from MongoDB for `tiering fsck`, and report wrong records and missing copies."""
     try:
         mismatches, unresolved = _check_configured_server(stores, now, is_dry=True)
     except errors.TieringError as exc:
@@ -94,7 +94,7 @@ def check_stubs(stores: Stores, now: datetime) -> list[FsckFinding]:
 
 
 def reconcile_stubs(stores: Stores, now: datetime, *, dry_run: bool) -> list[Loss]:
-    """Add missing stubs to a restored ledger, and report the trimmed documents whose originals are lost.
+    """After a restore, update Tiering's records of archived MongoDB documents, and report those that are lost.
 
     If the check fails, for example because the application's server is unreachable, this only logs a warning.
     """
@@ -107,9 +107,9 @@ def reconcile_stubs(stores: Stores, now: datetime, *, dry_run: bool) -> list[Los
 
 
 def require_resolvable(stubs: ServerStubs, subject: str, now: datetime) -> None:
-    """Verify the stubs in a restored MongoDB backup, or raise VerificationError.
+    """Raise VerificationError unless the archived documents that a restored MongoDB backup refers to are available.
 
-    The stubs must match the restored collections, and their originals must exist in the configured stores.
+    The backup's records of those documents must match its collections, and Tiering must have their saved copies.
     """
     problems = [f"{name}: {cause}" for name, cause in find_mismatches(stubs, {}).items()]
     try:
@@ -127,9 +127,9 @@ def require_resolvable(stubs: ServerStubs, subject: str, now: datetime) -> None:
 
 
 def named_rows(stores: Stores, begin: datetime, end: datetime, now: datetime) -> Iterator[tuple[str, VersionReference]]:
-    """Yield the namespace and version of every trimmed document in a time range, and possibly of others.
+    """Yield (collection, reference) for every archived document in a time range, and possibly for some others.
 
-    The ledger's record is read too, because the server may be unconfigured or may have lost its stubs.
+    Tiering's metadata database is read as well as MongoDB, which may be unconfigured or may have lost its records.
     """
     resolved_names = set[tuple[str, str]]()
 
@@ -148,7 +148,7 @@ def named_rows(stores: Stores, begin: datetime, end: datetime, now: datetime) ->
 def _check_configured_server(
     stores: Stores, now: datetime, *, is_dry: bool
 ) -> tuple[dict[str, str], list[UnresolvedStubs]]:
-    """Return the mismatched collections and the unresolved stubs of the application's server."""
+    """Check the application's MongoDB, and return the collections with wrong archive records and the missing copies."""
     if not any(is_originals(dataset.name, dataset.key) for dataset in stores.policies.datasets):
         return {}, []
     if stores.platform_url is None:

@@ -1,4 +1,8 @@
-"""Compare a server's stubs with their markers and with the ledger, and bring the ledger's record up to date."""
+"""Cross-check the three places that record which documents were moved out of MongoDB.
+
+These are the gateway's database (stubs), the application's database (markers) and Tiering's metadata database. This
+module also brings the last of those up to date.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +25,10 @@ _STUBS_AT_ONCE = 200
 def compare_collection(
     stubs: ServerStubs, namespace: str, recorded: RecordedIdentity | None
 ) -> tuple[CollectionEvidence, str]:
-    """Check that a collection matches its stubs. Return the state that was read, and the mismatch's cause or "".
+    """Check that a collection matches its records of archived documents, and return (state read, problem or "").
 
-    The evidence is not a snapshot, so a healthy stub can differ from its marker once during its trim and once during
-    its recall. Only a stub that differs in three consecutive readings counts as a mismatch.
+    The reads are not a snapshot, so a valid record can look wrong once while its documents are being archived, and once
+    while they are being restored. It counts as wrong only if three consecutive readings agree.
     """
     suspects = None
     for _ in range(_READINGS):
@@ -41,14 +45,14 @@ def compare_collection(
 
 
 def find_mismatches(stubs: ServerStubs, identities: Mapping[str, RecordedIdentity]) -> dict[str, str]:
-    """Return the collections that cannot be served, each with the cause. Changes nothing."""
+    """Map each collection that does not match its records of archived documents to the reason. Nothing is changed."""
     namespaces = sorted({*identities, *stubs.namespaces()})
     causes = {name: compare_collection(stubs, name, identities.get(name))[1] for name in namespaces}
     return {namespace: cause for namespace, cause in causes.items() if cause}
 
 
 def list_trimmed(stubs: ServerStubs, record: StubRecord, databases: Sequence[str]) -> list[str]:
-    """List the collections of some databases that are trimmed according to the server or the ledger."""
+    """List the collections in `databases` that have archived documents, according to MongoDB or Tiering's metadata."""
     recorded = (namespace for namespace in record.identities() if namespace.partition(".")[0] in databases)
     return sorted({*recorded, *stubs.namespaces(databases)})
 
@@ -56,9 +60,9 @@ def list_trimmed(stubs: ServerStubs, record: StubRecord, databases: Sequence[str
 def require_matching(
     stubs: ServerStubs, record: StubRecord, operation: str, namespaces: Iterable[str], *, is_dry: bool = False
 ) -> None:
-    """Raise PermanentError if a collection does not match its stubs. Otherwise, record the stubs in the ledger.
+    """Raise PermanentError if a collection does not match its records of archived documents.
 
-    The ledger's record can lag behind the server's stubs, for example after a restore of the ledger.
+    Otherwise, copy those records to Tiering's metadata database, which can be out of date, for example after a restore.
     """
     identities = record.identities()
     for namespace in namespaces:
@@ -78,7 +82,10 @@ def require_matching(
 
 
 def record_stubs(stubs: ServerStubs, record: StubRecord, namespace: str, stub_ids: Sequence[object]) -> set[str]:
-    """Record the server's stubs with these IDs in the ledger, and return the names of their manifests."""
+    """Copy the given records of archived documents from MongoDB to Tiering's metadata database.
+
+    Return the names of their document lists (manifests).
+    """
     names = set[str]()
     for begin in range(0, len(stub_ids), _STUBS_AT_ONCE):
         only = {"_id": {"$in": stub_ids[begin : begin + _STUBS_AT_ONCE]}, **ABSENT}

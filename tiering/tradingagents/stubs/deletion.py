@@ -1,4 +1,4 @@
-"""Refuse to delete originals that are the only copy of trimmed documents."""
+"""Prevent the deletion of a saved document if it is the only copy, because the document has left MongoDB."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tiering.tradingagents.stubs.check import named_rows
 
 
 def require_untrimmed(stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[bytes]], now: datetime) -> None:
-    """Raise HeldError if any of these rows of `originals` is the only copy of a document trimmed from MongoDB."""
+    """Raise HeldError if any of these rows is the only copy of a document that the gateway moved out of MongoDB."""
     places = [dataset.key.index(name) for name in ("namespace", "id", "version")]
     selected = set[bytes]()
     for fields in (key.split(b"\t") for unit_keys in keys.values() for key in unit_keys):

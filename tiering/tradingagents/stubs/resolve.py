@@ -1,4 +1,4 @@
-"""Look up, in all tiers, the saved originals of the trimmed documents that a stub's manifest lists."""
+"""Look up, in all tiers, the saved copies of documents that the gateway has moved out of MongoDB."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from tiering.tradingagents.stubs.plan.manifest import (
 
 MEMBERS_AT_ONCE = 20_000
 _ERASED_DOCUMENTS = PARENT_KEY_PREFIX + ORIGINALS
-"""The kind of ID under which an erasure records the `_id`s of the documents that it found by their contents."""
+"""The kind of ID under which an erasure records the `_id`s of saved documents whose contents named the person."""
 
 
 @dataclass(slots=True)
 class ResolvedStub:
-    """The result of looking up a stub's documents: which originals were found, and which are missing.
+    """The result of looking up a group of archived documents: which saved copies were found, and which are missing.
 
     Documents of erased people are omitted.
     """
@@ -46,13 +46,16 @@ class ResolvedStub:
     missing: list[StubMember] = field(default_factory=list)
 
     def refs(self) -> list[VersionReference]:
-        """List the versions of the found and the missing members. A missing member has an empty hash."""
+        """List references to all documents of the group. A document whose saved copy is missing has an empty hash."""
         lost_refs = [VersionReference(lost.key, lost.at, lost.id, "", 0, lost.subject) for lost in self.missing]
         return [original.ref for original in self.found] + lost_refs
 
 
 class StubResolver:
-    """Looks up the saved originals of one collection's stubs. Document bodies are read only with `has_documents`."""
+    """Looks up the saved copies of one collection's archived documents.
+
+    The documents' contents are read only if `has_documents` is set.
+    """
 
     def __init__(self, stores: Stores, namespace: str, now: datetime, *, has_documents: bool = False) -> None:
         self._stores = stores
@@ -61,7 +64,10 @@ class StubResolver:
         self._in_namespace = BoundFilter("namespace", "=", (namespace,))
 
     def resolve(self, manifests: Iterable[Manifest]) -> Iterator[ResolvedStub]:
-        """Yield a result for each manifest, in order. Manifests are queried in batches. Raises like `query`."""
+        """Look up the saved copies for each list of archived documents, and yield the results in the same order.
+
+        The lists are queried in batches. The errors are the same as for `query`.
+        """
         part = list[Manifest]()
         count = 0
         for manifest in manifests:
@@ -96,7 +102,10 @@ class StubResolver:
             yield result
 
     def _match_rows(self, members: Sequence[StubMember]) -> tuple[dict[StubMember, Original], ...]:
-        """Return two mappings from each member to a stored row: its exact match, and the newest row saved later."""
+        """Find the saved copies of archived documents, and return two mappings from document to copy.
+
+        The first has the exact matches. The second has the newest copy that was saved later than expected.
+        """
         by_place = defaultdict[tuple[str, datetime], list[StubMember]](list)
         for member in members:
             by_place[member.id, member.at].append(member)
@@ -119,7 +128,7 @@ class StubResolver:
         return named, latest
 
     def _read_rows(self, members: Sequence[StubMember]) -> Iterator[tuple[Original, int]]:
-        """Yield the intact versions that could be those of the members, each with its time of saving."""
+        """Yield (saved copy, save time) for each intact copy that could belong to one of these archived documents."""
         dataset = require_dataset(self._stores, ORIGINALS)
         with self._stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
             if not relation_exists(connection, dataset.hot_table):
@@ -153,11 +162,14 @@ class StubResolver:
                 yield row, saved
 
     def _was_erased(self, member: StubMember) -> bool:
-        """Return whether an erasure explains a member's absence. It may have found the document by its contents."""
+        """Return whether an archived document's copy is missing because its user was erased.
+
+        The erasure may have found the document by its contents, and not by its user ID.
+        """
         return self._is_erased(member) or bool(self._registry.recognize(TypedId(_ERASED_DOCUMENTS, member.id)))
 
     def _is_erased(self, member: StubMember | VersionReference) -> bool:
-        """Return whether an erasure covers a member."""
+        """Return whether an archived document belongs, or may belong, to a person who has been erased."""
         # A masked member does not say which person it belongs to, so any erasure may explain its absence.
         if member.subject == MASK:
             return bool(self._registry.requests)

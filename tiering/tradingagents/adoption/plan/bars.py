@@ -1,4 +1,7 @@
-"""Convert the platform's daily, weekly and monthly bars, which come from three vendors with different units."""
+"""Convert TradingAgents-CN's daily, weekly and monthly price bars into rows of the table `index_bars`.
+
+The bars come from three data vendors, which report volume and amount in different units.
+"""
 
 from __future__ import annotations
 
@@ -48,11 +51,11 @@ FIELDS = frozenset(
         "updated_at",
     )
 )
-"""The fields that the conversion reads."""
+"""The fields of a price bar document that are read when it is converted to a row."""
 
 FUND_VENDORS = ("akshare", "tushare", "qmt")
 FUND_UNITS = (BarUnits(100, 1, is_adjusted=False), BarUnits(1, 1, is_adjusted=False))
-"""The platform stores an ETF's amount in yuan, and its volume as the vendor reports it, usually in lots of 100."""
+"""The possible units of an ETF's price bar: volume in lots of 100 or in shares, and amount always in yuan."""
 
 CENT = Decimal("0.01")
 PRICE = Decimal("0.00000001")
@@ -69,22 +72,28 @@ def bars_in(documents: Iterable[Document]) -> Iterator[BarSample]:
 
 
 def convert_bar(document: Document, batches: Batches) -> ConvertedDocument:
-    """Convert a bar to a row of `index_bars`.
+    """Convert a TradingAgents-CN price bar document to a row of the table `index_bars`.
 
     Raises:
-        Unusable: it is sample data, lacks a date, symbol or close, has a price that is not positive, or its units are
-            uncertain.
+        Unusable: The document is sample data, lacks a date, symbol or closing price, has a price that is not positive,
+            or has uncertain units of measurement.
     """
     return _convert(document, lambda sample: units_of(sample, batches))
 
 
 def convert_fund_bar(document: Document) -> ConvertedDocument:
-    """Convert a bar of an exchange-traded fund (ETF) to a row of `index_bars`. Raises like `convert_bar`."""
+    """Convert a price bar of an exchange-traded fund (ETF) to a row of the table `index_bars`.
+
+    The errors are the same as for `convert_bar`.
+    """
     return _convert(document, _find_fund_units)
 
 
 def _find_fund_units(sample: BarSample) -> BarUnits | None:
-    """Return the units of an ETF's bar. The platform never adjusts these prices, so each bar shows its own units."""
+    """Infer the units of volume and amount in an ETF's price bar, or return None if they are uncertain.
+
+    TradingAgents-CN never adjusts ETF prices, so each bar can be judged on its own.
+    """
     if not sample.has_average:
         return FUND_UNITS[0] if sample.vendor in FUND_VENDORS else None
     return next(filter(sample.fits_units, FUND_UNITS), None)

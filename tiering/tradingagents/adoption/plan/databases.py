@@ -1,7 +1,8 @@
 """Decide which databases on a MongoDB server belong to TradingAgents-CN, and which one it currently uses.
 
-Since v1.0.1, the platform derives a database's name from its settings, version, user and host, so the contents decide
-here. Its migration script copies documents with their `_id` to the new database, and leaves the old ones in place.
+Since v1.0.1, TradingAgents-CN derives its database's name from its settings, version, user and host, so this module
+goes by the databases' contents. The application's migration script copies documents with their `_id` to the new
+database, and leaves the old documents in place.
 """
 
 from __future__ import annotations
@@ -16,15 +17,21 @@ from tiering.errors import BadArgument
 from tiering.tradingagents.adoption.plan.routes import BARS, DATASET_OF, NEWS, STATE_ROUTES
 
 MAIN_DATABASE = "tradingagents"
-"""The default database. In versions 1.x it holds bars, posts and most news, regardless of MONGODB_DATABASE."""
+"""TradingAgents-CN's default database.
+
+In versions 1.x, it holds price bars, posts and most news, whatever MONGODB_DATABASE is set to.
+"""
 
 UNLISTED = "*"
-"""Stands for the databases that the login may not list."""
+"""A placeholder name for the databases that the MongoDB user is not allowed to list."""
 
 MARKET = frozenset((BARS, NEWS, "social_media_messages"))
 STATE = frozenset(route.collection for route in STATE_ROUTES)
 ACTIVITY = STATE | {"operation_logs", "scheduler_executions", "paper_orders", "paper_trades"}
-"""Collections that the migration copies, and into which the platform inserts only in its live database."""
+"""The collections whose newest documents show which database TradingAgents-CN is currently using.
+
+Its migration script copies these collections, and afterwards it inserts only into those of the new database.
+"""
 
 _KNOWN = frozenset((*DATASET_OF, "system_configs", "llm_providers", "model_catalog", "stock_basic_info"))
 _DISTINCTIVE = _KNOWN - MARKET - {"users"}
@@ -34,11 +41,12 @@ class DatabaseRole(StrEnum):
     """The role of a MongoDB database in the TradingAgents-CN installation that Tiering copies.
 
     Attributes:
-        LIVE: it has the current users.
-        SHARED: it has history, but no users.
-        FORMER: it was migrated to the live one. Its history counts, but its state is stale.
-        OTHER: the operator has chosen another installation.
-        UNDECIDED: it may be the live one.
+        LIVE: The database has the application's current users.
+        SHARED: The database has historical data, but no users.
+        FORMER: The database was migrated to the live database. Its historical data is valid, but its user data is
+            stale.
+        OTHER: The database belongs to another installation, according to the operator's choice.
+        UNDECIDED: The database may be the live database, and the operator must decide.
     """
 
     LIVE = "live"
@@ -49,17 +57,17 @@ class DatabaseRole(StrEnum):
 
 
 _CONVERTED = (DatabaseRole.LIVE, DatabaseRole.SHARED, DatabaseRole.FORMER)
-"""The roles whose databases are converted. If documents share an `_id`, the earlier role wins."""
+"""The roles of the databases whose documents Tiering converts, in order of precedence for duplicate `_id`s."""
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseFacts:
-    """Observations about one database's users and activity, from which its role is decided.
+    """Facts about a MongoDB database's users and activity, used to decide whether TradingAgents-CN is using it.
 
     Attributes:
-        users: the `_id`s of its first users.
-        newest_id: the newest ObjectId in `ACTIVITY`, in hexadecimal.
-        overlaps: the databases that were still in use after this one got a document that they lack.
+        users: The `_id`s of the database's first users.
+        newest_id: The newest ObjectId in the collections listed in `ACTIVITY`, in hexadecimal.
+        overlaps: The other databases that were still in use after this database received a document that they lack.
     """
 
     name: str
@@ -69,7 +77,7 @@ class DatabaseFacts:
     is_readable: bool = True
 
     def continues(self, earlier: DatabaseFacts) -> bool:
-        """Return whether this database succeeds `earlier`.
+        """Return whether TradingAgents-CN appears to have moved from the database `earlier` to this database.
 
         A successor shares users with `earlier`, and was used only after the last insert into `earlier`.
         """
@@ -79,12 +87,13 @@ class DatabaseFacts:
 
 @dataclass(frozen=True, slots=True)
 class DatabaseRoles:
-    """The role of each TradingAgents-CN database, as determined in one round of copying.
+    """The role of each TradingAgents-CN database, such as being the current (live) database or a former one.
 
     Attributes:
-        kept: the databases whose originals are saved. None is ever removed, or a restore would return stale documents.
-        newest_ids: the highest `DatabaseFacts.newest_id` that each has had.
-        is_chosen: the operator has named the live database, so it does not change by itself.
+        kept: The databases whose documents Tiering saves. No database is ever removed from this list, because a restore
+            would then return stale documents.
+        newest_ids: The newest ObjectId ever seen in each database's activity collections.
+        is_chosen: Whether the operator has named the live database, which stops it from changing automatically.
     """
 
     roles: Mapping[str, DatabaseRole] = field(default_factory=dict)
@@ -100,7 +109,7 @@ class DatabaseRoles:
 
     @property
     def live(self) -> str:
-        """The live database; empty if none has users, or if that is undecided."""
+        """The name of the database that TradingAgents-CN currently uses, or "" if none has users or it is undecided."""
         return next(iter(self.having(DatabaseRole.LIVE)), "")
 
     def having(self, role: DatabaseRole) -> list[str]:
@@ -121,9 +130,9 @@ class DatabaseRoles:
         return list(dict.fromkeys(names))
 
     def is_promoted(self, database: str, collection: str, previous: DatabaseRoles) -> bool:
-        """Return whether a database has gained precedence as a source of `collection` since `previous`.
+        """Return whether a database now ranks higher as a source of `collection` than it did in `previous`.
 
-        If so, documents that earlier rounds read but may have skipped must now be converted.
+        If so, documents that earlier copies skipped in favour of another database must now be converted.
         """
         before = previous.sources_of(collection)
         after = self.sources_of(collection)
@@ -135,18 +144,19 @@ class DatabaseRoles:
         return any(self.roles[name] is not DatabaseRole.SHARED for name in overtaken)
 
     def has_promotion(self, previous: DatabaseRoles) -> bool:
-        """Return whether any previously saved database has gained precedence for a history collection.
+        """Return whether any already copied database now ranks higher as a source of historical data than before.
 
-        See `is_promoted`.
+        If so, documents that were skipped in favour of another database must now be converted.
         """
         pairs = product(previous.kept, DATASET_OF.keys() - STATE)
         return any(self.is_promoted(database, collection, previous) for database, collection in pairs)
 
     def is_leftover(self, database: str, collection: str, is_behind_main: Callable[[str, str], bool]) -> bool:
-        """Return whether a collection is a copy from the migration, which the platform does not update.
+        """Return whether a collection is a stale copy left by TradingAgents-CN's migration between databases.
 
-        Version 3.0 writes everything to one database of any name. So market data is a leftover only if
-        `is_behind_main` says that the main database has this collection too, with documents that are at least as new.
+        Version 3.0 writes everything to one database of any name. Market data therefore counts as stale only if
+        `is_behind_main` reports that the main database has the same collection, with documents that are at least as
+        new.
         """
         if collection in STATE:
             return self.roles[database] is DatabaseRole.FORMER
@@ -168,12 +178,12 @@ CHOICE_HINT = (
 
 
 def base_name(database: str) -> str:
-    """Return a name without the version and instance that the platform appends."""
+    """Strip the version and instance suffix that TradingAgents-CN appends to a database name, such as `_v1_host`."""
     return re.sub(r"_v\d+(_.*)?$", "", database)
 
 
 def _is_migration_target(database: str) -> bool:
-    """Return whether the platform's settings could have generated this database name.
+    """Return whether TradingAgents-CN could have generated this database name from its settings.
 
     This is false for the name of a copy, such as `tradingagents_bak`.
     """
@@ -198,12 +208,12 @@ def recognize_databases(collections: Mapping[str, Collection[str] | None], named
 def assign_roles(
     found: Sequence[DatabaseFacts], named: Collection[str], previous: DatabaseRoles, choice: str = ""
 ) -> DatabaseRoles:
-    """Decide the role of each database.
+    """Decide which database TradingAgents-CN currently uses, and which role each of the other databases has.
 
-    `named` lists the databases in the connection URL. `choice` is the live database that the operator selected, if any.
+    `named` lists the databases in the connection URL. `choice` is the current database, if the operator selected one.
 
     Raises:
-        BadArgument: the chosen database has no users.
+        BadArgument: The chosen database has no users.
     """
     kept = _main_first({*named, *previous.kept})
     facts = {name: DatabaseFacts(name) for name in kept} | {database.name: database for database in found}
@@ -235,9 +245,10 @@ def assign_roles(
 
 
 def _first_live(candidates: Sequence[DatabaseFacts], kept: Collection[str]) -> str:
-    """Choose the initial live database: the candidate that succeeds all other candidates.
+    """Guess which database TradingAgents-CN currently uses, when no earlier decision has been recorded.
 
-    If there is no such candidate, choose a database from the current or an earlier connection URL, or return "".
+    The first choice is the database that is the successor of all other candidates. Failing that, choose a database from
+    the current or an earlier connection URL, or return "".
     """
     ordered = sorted(candidates, key=lambda database: (database.name == MAIN_DATABASE, database.name not in kept))
     ordered.sort(key=lambda database: database.name not in kept and not _is_migration_target(database.name))
@@ -248,7 +259,7 @@ def _first_live(candidates: Sequence[DatabaseFacts], kept: Collection[str]) -> s
 
 
 def _next_live(live: DatabaseFacts, candidates: Sequence[DatabaseFacts], previous: DatabaseRoles) -> str:
-    """Return the name of the live database, which changes only if exactly one other database has taken over."""
+    """Return the database that TradingAgents-CN now uses: `live`, unless exactly one other database has taken over."""
     successors = []
     for database in candidates:
         # A deletion in the live database can make a former one look newer.

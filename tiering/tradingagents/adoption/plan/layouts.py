@@ -1,7 +1,8 @@
-"""How the originals of each TradingAgents-CN collection are stored.
+"""Define how the saved copies of each TradingAgents-CN collection are stored (the collection's layout).
 
-The platform adds collections in every release, so only those that are converted or skipped on purpose are listed here.
-The layout of any other is inferred from its documents, and the policy can override it.
+A layout names the timestamp and user ID fields, and says whether documents are encrypted. TradingAgents-CN adds
+collections in every release, so only those that are converted or deliberately skipped are listed here. The layout of
+any other collection is inferred from its documents, and the policy file can override it.
 """
 
 from __future__ import annotations
@@ -39,20 +40,23 @@ OPEN_STATE = frozenset(
         *("notifications", "analysis_batches", "analysis_progress", "scheduler_history"),
     )
 )
-"""Collections of current state that are known to contain no settings, and so are not confidential."""
+"""The collections of current data that are known to contain no secrets, and so are saved without encryption."""
 
 _SETTINGS = re.compile(r"(?i)config|setting|secret|credential|passw|licen[sc]e|(^|[_.-])(o?auth|keys?|tokens)($|[_.-])")
-"""Names of collections that may hold a secret under any field name, as in `{name: "token", value: "…"}`."""
+"""A pattern for the names of collections that may hold secrets, and must therefore be saved encrypted.
+
+In these, a secret can be under any field name, as in `{name: "token", value: "…"}`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class LayoutRecord:
-    """The layout under which a collection was last copied, and how it came about.
+    """The storage settings (layout) with which a collection was last copied, and how they were chosen.
 
     Attributes:
-        origin: "built in", "inferred" or "policy".
-        stated_time: The policy's `time` when the documents were sampled.
-        sampled_count: How many documents the collection had then.
+        origin: Where the layout came from: "built in", "inferred" or "policy".
+        stated_time: The timestamp field that the policy file specified when the documents were sampled.
+        sampled_count: The number of documents that the collection had when it was sampled.
     """
 
     layout: CollectionLayout
@@ -61,14 +65,17 @@ class LayoutRecord:
     sampled_count: int = 0
 
     def needs_sample(self, rule: CollectionRule, count: int, *, is_quick: bool) -> bool:
-        """Return whether to look for the time field again. A field that was found stays, so no copy has to move."""
+        """Return whether to sample the collection again in order to find its timestamp field.
+
+        A field that was found is kept unless the policy's `time` changes, so that saved copies need not be relocated.
+        """
         if rule.time != self.stated_time:
             return True
         return not self.layout.time and (count > 2 * self.sampled_count or not is_quick)
 
 
 def is_known(collection: str) -> bool:
-    """Return whether a collection's layout is built in."""
+    """Return whether Tiering has built-in settings for this TradingAgents-CN collection."""
     return collection in DATASET_OF or collection in SKIP_REASONS or collection.startswith("system.")
 
 
@@ -79,13 +86,16 @@ def find_rule(rules: Sequence[CollectionRule], namespace: str) -> CollectionRule
 
 
 def build_layout(collection: str, time: str, time_format: TimeFormat | None, rule: CollectionRule) -> CollectionLayout:
-    """Return the layout of an unknown collection, given the time field that was found in it, if any."""
+    """Return the storage settings for a collection that Tiering has no built-in settings for.
+
+    `time` is the timestamp field that was found in its documents, or an empty string.
+    """
     is_confidential = not time or _SETTINGS.search(collection) is not None
     layout = CollectionLayout((), time, rule.subject or SUBJECTS, {}, is_confidential, time_format, rule.time_zone)
     return layout if rule.encrypt is None else replace(layout, is_confidential=rule.encrypt)
 
 
 def layout_of(collection: str) -> CollectionLayout:
-    """Return a collection's built-in layout. Until an unknown collection has been sampled, it is confidential."""
+    """Return the built-in storage settings for a collection. Unknown collections are encrypted by default."""
     subjects = ("_id",) if collection == "users" else SUBJECTS
     return HISTORY.get(collection) or CollectionLayout(subjects=subjects, is_confidential=collection not in OPEN_STATE)

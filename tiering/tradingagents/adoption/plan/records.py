@@ -1,4 +1,4 @@
-"""Convert the platform's news, posts, analyses, financial statements and logs."""
+"""Convert TradingAgents-CN's news, posts, analyses, financial statements and logs into Tiering's formats."""
 
 from __future__ import annotations
 
@@ -31,7 +31,11 @@ FIGURES = ("revenue", "net_income", "total_assets", "total_equity")
 
 
 def convert_article(document: Document) -> ConvertedDocument:
-    """Convert an article for `news`. Raises Unusable if it has no title, timestamp or certain time zone."""
+    """Convert a TradingAgents-CN news article to a document of the dataset `news`.
+
+    Raises:
+        Unusable: The article has no title or timestamp, or its time zone is uncertain.
+    """
     if not str(document.get("title") or "").strip():
         raise Unusable("article without a title")
     # Every article is labelled CN, whatever its share.
@@ -40,14 +44,21 @@ def convert_article(document: Document) -> ConvertedDocument:
 
 
 def convert_post(document: Document) -> ConvertedDocument:
-    """Convert a post for `social_posts`. Raises Unusable if it has no message id, platform or timestamp."""
+    """Convert a TradingAgents-CN social media post to a document of the dataset `social_posts`.
+
+    Raises:
+        Unusable: The post lacks a message ID, a `platform` or a timestamp.
+    """
     if not (document.get("message_id") and document.get("platform")):
         raise Unusable("post without a message id or platform")
     return _convert_publication(document, market_of(document), is_post_local(document))
 
 
 def convert_task(document: Document) -> ConvertedDocument:
-    """Convert a task for `analysis_sessions`. Its `result` has details that the report lacks."""
+    """Convert a TradingAgents-CN analysis task to a document of the dataset `analysis_sessions`.
+
+    The task's `result` is kept, because it has details that the corresponding report lacks.
+    """
     values: dict[str, Any] = without_secrets(fields_except(document))
     symbol = _symbol_or_none(document)
     if symbol is None and isinstance(parameters := document.get("task_params"), Mapping):  # since version 2.0
@@ -66,7 +77,10 @@ def convert_task(document: Document) -> ConvertedDocument:
 
 
 def convert_report(document: Document) -> ConvertedDocument:
-    """Convert a report for `research_reports`. The web UI writes its reports in Shanghai time."""
+    """Convert a TradingAgents-CN analysis report to a document of the dataset `research_reports`.
+
+    Reports from the web UI have timestamps in Shanghai time, which are converted to UTC.
+    """
     at = document.get("created_at") or document.get("timestamp") or document.get("saved_at")
     is_local = document.get("source") == "mongodb" or is_ahead_of_creation(document, at)
     symbol = _symbol_or_none(document)
@@ -83,7 +97,10 @@ def convert_report(document: Document) -> ConvertedDocument:
 
 
 def convert_statement(document: Document) -> ConvertedDocument:
-    """Convert a statement for `financial_statements`: the figures common to all vendors, plus the raw document."""
+    """Convert a TradingAgents-CN financial statement to a row of the table `financial_statements`.
+
+    The row has the figures that all vendors provide, plus the raw document.
+    """
     period = day_of(document.get("report_period"))
     announced = document.get("ann_date")
     published_at = midnight(day_of(announced)) if announced else midnight(period)

@@ -1,6 +1,6 @@
-"""Compute the keys that earlier Tiering releases gave to converted documents.
+"""Recompute the keys that earlier Tiering releases gave to rows converted from TradingAgents-CN.
 
-These keys are needed to find rows that were stored under a wrong key.
+`tiering adopt rederive` needs these keys to find the rows that were stored under a wrong key.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tiering.tradingagents.adoption.plan.bars import PRICE
 from tiering.tradingagents.adoption.plan.values import CODES, MARKETS, Document, Unusable, day_of, midnight, number_of
 
 UPGRADED_AT = datetime(2025, 11, 6, tzinfo=UTC)
-"""The day from which earlier releases assumed that every installation wrote adjusted Tushare bars."""
+"""The date from which earlier Tiering releases assumed that Tushare price bars contain adjusted prices."""
 
 Row = Mapping[str, Any]
 

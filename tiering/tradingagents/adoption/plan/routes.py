@@ -15,21 +15,22 @@ NEWS = "stock_news"
 STATEMENTS = "stock_financial_data"
 
 DELETED_AT = "source_deleted_at"
-"""The field that records when the platform deleted a document. It is added before conversion."""
+"""The field that Tiering adds to a document before converting it, to record when TradingAgents-CN deleted it."""
 
 MIXED_ZONES = timedelta(hours=9)
-"""The overlap window for a collection in which one writer stores UTC and another Shanghai time (UTC+8)."""
+"""How far back to reread a collection whose timestamps are a mix of UTC and Shanghai time (UTC+8)."""
 
 
 @dataclass(frozen=True, slots=True)
 class CollectionRoute:
-    """Maps a source collection to a dataset.
+    """Describes how one TradingAgents-CN collection is copied into a Tiering dataset.
 
     Attributes:
-        convert: converts one document. None for bars, whose units must be inferred first.
-        changed_in: the fields that record a document's last update; empty if the collection is append-only. None if
-            updates leave no timestamp, so that the collection is followed in the order of insertion.
-        window: how far timestamps may deviate from the order of writing.
+        convert: The function that converts one document. It is None for price bars, whose units of measurement must be
+            inferred first.
+        changed_in: The fields that hold a document's last update time. It is empty for an append-only collection, and
+            None if updates leave no timestamp, in which case changes are found by insertion order.
+        window: How far the timestamps may deviate from the order in which documents were written.
     """
 
     collection: str
@@ -56,7 +57,7 @@ ROUTES = (
     CollectionRoute("paper_orders", users.ACTIVITY, users.convert_order, ()),
     CollectionRoute("paper_trades", users.ACTIVITY, users.convert_trade, ()),
 )
-"""Collections with history, which go to tiered datasets."""
+"""The TradingAgents-CN collections with historical data, each with the tiered dataset that it is copied into."""
 
 STATE_ROUTES = (
     CollectionRoute("users", users.CONFIGURATIONS, users.convert_account),
@@ -65,11 +66,14 @@ STATE_ROUTES = (
     CollectionRoute("paper_accounts", users.CONFIGURATIONS, users.convert_cash),
     CollectionRoute("paper_positions", users.POSITIONS, users.convert_position),
 )
-"""Collections with users' current state. They are small, always read in full, and go to tables that stay hot."""
+"""The TradingAgents-CN collections with users' current data, such as accounts and positions.
+
+They are small, are always read in full, and are copied into tables whose rows are never moved.
+"""
 
 DATASETS = tuple(dict.fromkeys(route.dataset for route in ROUTES))
 DATASET_OF = {route.collection: route.dataset for route in (*ROUTES, *STATE_ROUTES)}
-"""Collection → target dataset."""
+"""Maps each TradingAgents-CN collection to the Tiering dataset that it is copied into."""
 
 USER_DATASETS = (users.ACTIVITY, *users.KEYS)
 """Datasets whose source documents may refer to a user by name instead of by id."""
@@ -93,18 +97,18 @@ SKIP_REASONS = {
     "notifications": "user notifications, which the platform deletes after 90 days",
     **dict.fromkeys(("analysis_batches", "scheduler_history", "database_backups"), "only lists data that is migrated"),
 }
-"""Collection → why it is not migrated."""
+"""Maps each TradingAgents-CN collection that is deliberately not converted to the reason."""
 
 UNKNOWN = "it has no converter; its documents are kept unchanged"
 
 
 def is_volatile(collection: str) -> bool:
-    """Return whether a running platform overwrites a collection so often that a comparison would always differ."""
+    """Return whether TradingAgents-CN overwrites a collection so often that comparing it with a copy is pointless."""
     return SKIP_REASONS.get(collection) in (_CACHE, _PRESENT)
 
 
 def is_watched(collection: str) -> bool:
-    """Return whether a change in this collection shows that the platform is still running.
+    """Return whether a change in this collection would show that TradingAgents-CN is still running.
 
     Caches are excluded, because MongoDB itself expires their documents.
     """

@@ -34,7 +34,7 @@ CONFIGURATIONS = "user_configurations"
 POSITIONS = "positions"
 ACTIVITY = "user_activity"
 KEYS = {CONFIGURATIONS: ("user_id",), POSITIONS: ("user_id", "symbol")}
-"""State table → its primary key."""
+"""The primary key columns of each table that holds users' current data."""
 
 POSITION_FIELDS = frozenset((*CODES, "user_id", "quantity", "avg_cost", "currency", "updated_at"))
 QUANTITY = Decimal("0.0001")
@@ -44,7 +44,7 @@ OLD_CASH = "cash without a currency, assumed to be CNY"
 
 
 def convert_account(document: Document) -> ConvertedDocument:
-    """Convert an account to the base of the user's row in `user_configurations`."""
+    """Convert a TradingAgents-CN user account to a row of `user_configurations`, leaving out passwords and keys."""
     fields = fields_except(document, "favorite_stocks")
     stocks = document.get("favorite_stocks")
     settings = to_json_value(without_secrets(fields)) | (_watchlist_settings(stocks) if stocks else {})
@@ -54,14 +54,17 @@ def convert_account(document: Document) -> ConvertedDocument:
 
 
 def convert_favourites(document: Document) -> ConvertedDocument:
-    """Convert a watch list. It replaces the one that old versions stored in the account."""
+    """Convert a user's list of favourite stocks to settings for the user's row in `user_configurations`.
+
+    This list replaces the list that old versions of TradingAgents-CN stored in the user's account.
+    """
     return ConvertedDocument(
         _settings_row(_user_id(document), _watchlist_settings(document.get("favorites")), document)
     )
 
 
 def convert_tag(document: Document) -> ConvertedDocument:
-    """Convert one of a user's tags."""
+    """Convert one of a user's tags to settings for the user's row in `user_configurations`."""
     fields = (
         dict.fromkeys(("name", "color", "sort_order")) | {"_id": document["_id"]} | fields_except(document, "user_id")
     )
@@ -139,9 +142,10 @@ def overlay_settings(row: Row, existing: Row | None) -> Row:
 def close_sold_positions(
     configurations: Mapping[Key, Row], positions: Mapping[Key, Row], existing: Mapping[Key, Row]
 ) -> dict[Key, Row]:
-    """Set the quantity of existing positions to zero if the source lacks them: the platform deletes sold positions.
+    """Return the stored stock positions that TradingAgents-CN no longer has, with their quantity set to zero.
 
-    A position that was updated here after its owner's last trade on the platform is newer, and is left unchanged.
+    TradingAgents-CN deletes a position when it is sold. A position that was updated in Tiering after the user's last
+    trade in TradingAgents-CN is newer, and is left unchanged.
     """
     traded_at = {key: _last_trade_time(row["settings"].get("paper_account")) for key, row in configurations.items()}
     closed_rows = {}
@@ -185,7 +189,7 @@ def _updated_at(document: Document) -> datetime:
 
 
 def _watchlist_settings(favorites: Any) -> Row:
-    """Return the favourites unchanged, plus their valid symbols as the `watchlist` that other features read."""
+    """Return the user settings `favorites`, with the entries as given, and `watchlist`, with their valid symbols."""
     entries = [entry for entry in favorites or () if isinstance(entry, Mapping)]
     symbols = dict.fromkeys(filter(None, map(_symbol_or_empty, entries)))
     return {"favorites": to_json_value(entries), "watchlist": list(symbols)}

@@ -1,7 +1,8 @@
-"""Interpret the timestamps, stock codes and numbers that TradingAgents-CN stores.
+"""Parse the timestamps, stock codes and numbers in TradingAgents-CN documents.
 
-In some collections and versions the platform stores its containers' local time, Shanghai time, as if it were UTC; each
-converter decides whether that applies. Documents are plain values, and an ObjectId is recognised by `generation_time`.
+In some collections and versions, TradingAgents-CN stores Shanghai time as if it were UTC. Each converter decides
+whether that applies. Documents are plain Python values, and an ObjectId is recognised by its attribute
+`generation_time`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ Document = Mapping[str, Any]
 
 SHANGHAI = ZoneInfo("Asia/Shanghai")
 CODES = ("symbol", "code", "stock_code", "stock_symbol", "ts_code")
-"""The fields in which different versions of the platform store the stock code."""
+"""The fields in which different versions of TradingAgents-CN store the stock code."""
 
 TIMES = frozenset(
     (
@@ -33,16 +34,16 @@ TIMES = frozenset(
         *("publish_time", "scheduled_time", "timestamp", "last_login", "last_sync", "_created_at", "original_utc_time"),
     )
 )
-"""Fields that are timestamps in the platform's database but strings in its exports."""
+"""The fields that are timestamps in the TradingAgents-CN database, but strings in its JSON exports."""
 
 
 LOCAL = "Shanghai time stored as UTC"
-"""The label under which conversions count a timestamp that they corrected from Shanghai time."""
+"""The label under which the migration report counts timestamps that were corrected from Shanghai time to UTC."""
 
 MARKETS = {"港股": "HK", "美股": "US", "A股": "CN", "CN": "CN", "HK": "HK", "US": "US"}
 CURRENCIES = {"CN": "CNY", "HK": "HKD", "US": "USD"}
 AHEAD_MIN = timedelta(hours=7)
-"""A timestamp this far ahead of its document's creation is in Shanghai time (UTC+8)."""
+"""If a timestamp is this much later than its document's creation, it is assumed to be in Shanghai time (UTC+8)."""
 
 _HONG_KONG = re.compile(r"\d{4,5}|\d{1,5}\.hk|hk\.?\d{1,5}", re.IGNORECASE)
 _SHENZHEN_UNPADDED = re.compile(r"[1-3]\d{3}")
@@ -58,7 +59,10 @@ class Unusable(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class ConvertedDocument:
-    """A converted document, the labels of the defects that were `mended`, and the fields that were `omitted`."""
+    """The result of converting a TradingAgents-CN document.
+
+    `values` is the new row, `mended` names the defects that were repaired, and `omitted` names the dropped fields.
+    """
 
     values: dict[str, Any]
     mended: tuple[str, ...] = ()
@@ -97,7 +101,7 @@ def instant_of(value: Any, *, is_local: bool) -> datetime:
 
 
 def written_at(document: Document) -> datetime | None:
-    """Return when a bar, article or post was last saved. The platform records that in UTC."""
+    """Return when TradingAgents-CN last saved a price bar, article or post, in UTC, or None if that is unknown."""
     at = document.get("updated_at") or document.get("created_at")
     if isinstance(at, datetime) and at.tzinfo:
         return at

@@ -11,9 +11,9 @@ from tiering.tradingagents.adoption.plan.values import Document, Unusable, insta
 
 LOCAL_VENDORS = ("akshare", "tushare")
 MIXED = "multi_source"
-"""The `data_source` value for articles of mixed origin.
+"""The `data_source` value that TradingAgents-CN gives to news articles from several different sources.
 
-The platform's news sync uses it both for vendors' articles and for its aggregator's articles, which are in UTC.
+It is used both for data vendors' articles and for the news aggregator's articles, whose times are in UTC.
 """
 
 LOCAL_CRAWLERS = ("crawler_weibo", "crawler_douyin")
@@ -23,7 +23,11 @@ SKEW = timedelta(minutes=10)
 
 
 def is_article_local(document: Document) -> bool:
-    """Return whether an article's time is Shanghai time. Raises Unusable if nothing shows its zone."""
+    """Return whether a news article's publication time is in Shanghai time, as opposed to UTC.
+
+    Raises:
+        Unusable: Nothing in the article reveals its time zone.
+    """
     if _is_fetch_time(document):
         return False
     if document.get("data_source") in LOCAL_VENDORS or _is_after_saving(document):
@@ -40,20 +44,26 @@ def is_article_local(document: Document) -> bool:
 
 
 def is_post_local(document: Document) -> bool:
-    """Return whether a post's time is Shanghai time. The API stores the instant that its client sent."""
+    """Return whether a social media post's publication time is in Shanghai time, as opposed to UTC.
+
+    This is true of crawled posts. Posts that came through the API keep the time that the client sent.
+    """
     return document.get("data_source") in LOCAL_CRAWLERS or _is_after_saving(document)
 
 
 def _is_after_saving(document: Document) -> bool:
-    """Return whether the publication time precedes the document's first save only if read as Shanghai time."""
+    """Return whether a document seems to have been published up to eight hours after it was first saved.
+
+    That is impossible, so such a publication time must be Shanghai time stored as UTC.
+    """
     saves = [at for at in (getattr(document.get("_id"), "generation_time", None), written_at(document)) if at]
     return bool(saves) and SKEW < _as_utc(document) - min(saves) <= OFFSET + SKEW
 
 
 def _is_fetch_time(document: Document) -> bool:
-    """Return whether the publication time is really the UTC time at which the platform fetched the article.
+    """Return whether an article's publication time is really the UTC time at which TradingAgents-CN fetched it.
 
-    The platform substitutes its own clock for a missing time. Vendors' times differ by being whole seconds.
+    TradingAgents-CN uses its own clock if the time is missing. Real publication times are always whole seconds.
     """
     at = _as_utc(document)
     saved_at = written_at(document)

@@ -70,7 +70,7 @@ def _list_collections(client: MongoClient[dict[str, Any]]) -> dict[str, list[str
 
 
 def _newest_ids(database: Database[dict[str, Any]], until: ObjectId) -> dict[str, ObjectId]:
-    """Return the newest ObjectId up to a bound in each collection of `ACTIVITY` that has one."""
+    """Map each collection in `ACTIVITY` to its newest ObjectId that is not after `until`, if it has one."""
     ids = {}
     for name in ACTIVITY:
         if document := database[name].find_one({"_id": {"$lte": until}}, ["_id"], sort=[("_id", DESCENDING)]):

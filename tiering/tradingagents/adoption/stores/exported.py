@@ -1,4 +1,4 @@
-"""Buffer exported documents in BSON files, so that they can be read like the platform's database."""
+"""Buffer the documents of a TradingAgents-CN export in BSON files, so that they can be read like a database."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ _EXTENDED: json_util.JSONOptions = json_util.JSONOptions(tz_aware=True)
 
 
 class ExportedCollections:
-    """Collections stored in a directory. The caller parses the JSON and its timestamps.
+    """The collections of a TradingAgents-CN export, buffered as BSON files in a directory.
+
+    The caller parses the JSON and its timestamps, and then adds the documents.
 
     Attributes:
-        left_out: the number of documents in each collection that is not loaded.
-        by_file: the collections to which each file has added documents.
+        left_out: The number of documents in each collection that is not loaded.
+        by_file: The collections to which each export file has added documents.
     """
 
     databases = (MAIN_DATABASE,)
@@ -35,7 +37,7 @@ class ExportedCollections:
         self._counts = Counter[str]()
 
     def add(self, collection: str, document: Mapping[str, Any]) -> None:
-        """Append a document. One without an `_id` gets the hash of its content.
+        """Append a document to a collection's file. If it has no `_id`, a hash of its content is used.
 
         Raises:
             ValueError: the document cannot be encoded as BSON.

@@ -1,4 +1,7 @@
-"""Migration state in the table `tiering.adopted`: the databases, their watermarks, and the switchover."""
+"""Read and write the state of the migration from TradingAgents-CN, in the table `tiering.adopted`.
+
+The state covers the source databases, how far each has been copied, and the switchover to Tiering.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +43,11 @@ class CutoverRecord:
 
 @dataclass(frozen=True, slots=True)
 class FollowProgress:
-    """The progress of following a source.
+    """How far the incremental copy of a TradingAgents-CN server has got.
 
     Attributes:
-        marks: collection → database → watermark.
-        insertions: namespace → mark, for the collections that are followed in the order of insertion.
+        marks: The read position of each collection, keyed by collection and then by database.
+        insertions: The read position of each `database.collection` whose changes are found by insertion order.
     """
 
     rounds: int = 0
@@ -54,11 +57,11 @@ class FollowProgress:
 
 @contextmanager
 def lock_for_writing(stores: Stores) -> Iterator[None]:
-    """Hold the migration lock, and refuse to write after the switchover.
+    """Hold the lock that lets only one process copy from TradingAgents-CN at a time.
 
     Raises:
-        LeaseHeld: another process holds the lock.
-        PermanentError: the switchover is done.
+        LeaseHeld: Another process holds the lock.
+        PermanentError: The switchover to Tiering is already done, so nothing may be copied any more.
     """
     with begin_operation(stores, Operation.ADOPT):
         if cutover := read_cutover(stores):
@@ -80,7 +83,7 @@ def is_installed(stores: Stores) -> bool:
 
 
 def read_cutover(stores: Stores) -> CutoverRecord | None:
-    """Return the switchover, or None if there has been none."""
+    """Return the record of the switchover from TradingAgents-CN to Tiering, or None if there has been none."""
     record = read_value(stores, ALL, "switched")
     return (
         CutoverRecord(datetime.fromisoformat(record["at"]), record["digests"], record.get("ahead", {}))
@@ -90,7 +93,7 @@ def read_cutover(stores: Stores) -> CutoverRecord | None:
 
 
 def put_cutover(stores: Stores, cutover: CutoverRecord) -> None:
-    """Record the switchover."""
+    """Record the switchover from TradingAgents-CN to Tiering in the metadata database."""
     put_value(
         stores,
         ALL,
@@ -100,13 +103,13 @@ def put_cutover(stores: Stores, cutover: CutoverRecord) -> None:
 
 
 def delete_cutover(stores: Stores) -> None:
-    """Delete the record of the switchover."""
+    """Delete the record of the switchover from TradingAgents-CN to Tiering, so that copying can resume."""
     with stores.warm.transaction("record", SUBJECT) as connection:
         delete_adopted_value(connection, ALL, "switched")
 
 
 def read_progress(stores: Stores, address: str) -> FollowProgress:
-    """Return the progress of following a source."""
+    """Return how far the incremental copy of the TradingAgents-CN server at `address` has got."""
     record = read_value(stores, address, "followed")
     if not record:
         return FollowProgress()
@@ -118,7 +121,7 @@ def read_progress(stores: Stores, address: str) -> FollowProgress:
 
 
 def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
-    """Record the progress of following a source."""
+    """Record how far the incremental copy of the TradingAgents-CN server at `address` has got."""
     marks = {}
     for collection, by_database in state.marks.items():
         marks[collection] = {database: mark.as_plain() for database, mark in by_database.items()}
@@ -127,7 +130,7 @@ def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
 
 
 def read_layouts(stores: Stores) -> dict[str, LayoutRecord]:
-    """Return the layout of each collection as the last complete pass recorded it, by namespace."""
+    """Return the storage settings that the last complete copy recorded for each `database.collection`."""
     records = {}
     for namespace, record in (read_value(stores, ALL, "layouts") or {}).items():
         fields = record["layout"]
@@ -138,12 +141,12 @@ def read_layouts(stores: Stores) -> dict[str, LayoutRecord]:
 
 
 def put_layouts(stores: Stores, records: Mapping[str, LayoutRecord]) -> None:
-    """Record the layouts after a complete pass."""
+    """Record the storage settings of each TradingAgents-CN collection, after a complete copy."""
     put_value(stores, ALL, "layouts", {namespace: asdict(record) for namespace, record in records.items()})
 
 
 def read_roles(stores: Stores) -> DatabaseRoles | None:
-    """Return the database roles that the last complete copy pass recorded, or None if there is no record."""
+    """Return the recorded role (live, former and so on) of each TradingAgents-CN database, or None if unrecorded."""
     record = read_value(stores, ALL, "databases")
     if not record:
         return None
@@ -152,7 +155,7 @@ def read_roles(stores: Stores) -> DatabaseRoles | None:
 
 
 def put_roles(stores: Stores, roles: DatabaseRoles) -> None:
-    """Record the roles of the platform's databases after a complete copy pass."""
+    """Record the role (live, former and so on) of each TradingAgents-CN database, after a complete copy."""
     put_value(stores, ALL, "databases", asdict(roles))
 
 

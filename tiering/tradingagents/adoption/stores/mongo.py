@@ -44,11 +44,11 @@ from tiering.tradingagents.stubs.plan.comparison import MARKERS
 BATCH = 1000
 BATCH_BYTES = 2 << 20
 WINDOW = timedelta(hours=9)
-"""The largest difference between simultaneous timestamps: Shanghai time stored as UTC is eight hours ahead."""
+"""The most that two timestamps written at the same moment can differ, given that some are in Shanghai time."""
 
 IDS_LISTED_MAX = 50_000
 NOTHING: Mapping[str, Any] = {"_id": {"$in": []}}
-"""The filter for a collection that has not changed."""
+"""A MongoDB filter that matches no documents. It is used for a collection that has not changed."""
 
 _FIRST = datetime(1970, 1, 1, tzinfo=UTC)
 _DATE = {"$type": "date"}
@@ -65,20 +65,21 @@ class CollectionStats:
 
 
 Filters = Mapping[str, Mapping[str, Any]]
-"""Database → MongoDB query filter. An empty or absent filter matches all documents."""
+"""Maps database names to MongoDB query filters. An empty or absent filter matches all documents."""
 
 
 @dataclass(frozen=True, slots=True)
 class Watermark:
-    """How far a collection in one database has been read.
+    """How far one MongoDB collection has been copied, so that the next copy reads only later changes.
 
     Attributes:
-        newest: the newest ObjectId.
-        changed: the latest value of each update timestamp field.
-        window: how far back the next read starts, to allow for slow writers and clock skew.
-        settled: the number of documents at least `window` older than `newest`.
-        total: the number of all documents up to `newest`, trimmed ones too; None in the marks of earlier releases.
-        recent_hash: the sum of the hashes of the documents that `recent_filter` matched; empty if it is unknown.
+        newest: The newest ObjectId seen.
+        changed: The latest value seen in each update timestamp field.
+        window: How far back the next read starts, to allow for slow writers and clock skew.
+        settled: The number of documents that are at least `window` older than `newest`.
+        total: The number of documents up to `newest`, including those that the gateway moved out of MongoDB. It is None
+            if an earlier release wrote the watermark.
+        recent_hash: The sum of the hashes of the documents that `recent_filter` matched, or empty if unknown.
     """
 
     newest: ObjectId | None
@@ -90,7 +91,7 @@ class Watermark:
 
     @classmethod
     def from_plain(cls, data: Mapping[str, Any]) -> Watermark:
-        """Deserialise the result of `as_plain`."""
+        """Create a watermark from the JSON-compatible dictionary that `as_plain` returns."""
         changed = {name: datetime.fromisoformat(at) if at else None for name, at in data["changed"].items()}
         newest = ObjectId(data["newest"]) if data["newest"] else None
         return cls(
@@ -118,12 +119,12 @@ class Watermark:
 
     @property
     def settled_filter(self) -> dict[str, Any]:
-        """A filter for the documents that `settled` counts."""
+        """A MongoDB filter for the documents that were created at least `window` before the newest copied document."""
         return {"_id": {"$lt": _id_at(self.newest.generation_time - self.window if self.newest else _FIRST)}}
 
     @property
     def total_filter(self) -> dict[str, Any]:
-        """A filter for the documents that `total` counts."""
+        """A MongoDB filter for all documents whose `_id` is not after that of the newest copied document."""
         return {"_id": {"$not": {"$gt": self.newest or _id_at(_FIRST)}}}
 
     @property
@@ -147,11 +148,11 @@ class Watermark:
 
 
 class DocumentSource(Protocol):
-    """A source of platform documents: its server, or exported files."""
+    """The interface for reading TradingAgents-CN documents, either from its MongoDB server or from export files."""
 
     @property
     def databases(self) -> Sequence[str]:
-        """The database names."""
+        """The names of the databases that this source reads from."""
 
     def collections(self) -> list[CollectionStats]:
         """List the non-empty collections, sorted by name."""
@@ -177,18 +178,21 @@ class PlatformServer:
 
     @property
     def databases(self) -> Sequence[str]:
-        """The databases whose originals are kept."""
+        """The TradingAgents-CN databases whose documents Tiering copies."""
         return self.roles.kept
 
     def discover(self, previous: DatabaseRoles | None = None, choice: str = "") -> None:
-        """Find the platform's databases, and read them from now on. Raises like `assign_roles`."""
+        """Find the TradingAgents-CN databases on the server, and read from those databases from now on.
+
+        The errors are the same as for `assign_roles`.
+        """
         previous = previous or DatabaseRoles()
         found = find_databases(self._kept.get(), {*self.named, *previous.kept, choice})
         self.roles = assign_roles(found, self.named, previous, choice)
         self.server.names = list(self.databases)
 
     def user_ids(self, database: str) -> dict[str, str]:
-        """Map the names and ids of a database's users to their ids."""
+        """Return a map from each user's name to the user's ID. Each ID also maps to itself."""
         with map_errors("read", "users"):
             users = self._by_database("users")[database].find({}, ["username"]).sort("_id", ASCENDING)
             names = {str(user["_id"]): str(user.get("username")) for user in users}
@@ -215,7 +219,10 @@ class PlatformServer:
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
-        """Yield a collection's documents from each of its sources: in `_id` order, or unordered if filtered."""
+        """Yield a collection's documents from each database that supplies it, skipping duplicate `_id`s.
+
+        A database's documents come in `_id` order, unless a filter applies.
+        """
         with map_errors("read", collection):
             preferred: list[Collection[dict[str, Any]]] = []
             for name in self.roles.sources_of(collection):
@@ -247,17 +254,17 @@ class PlatformServer:
         return marks, filters
 
     def poll_recent(self, database: str, collection: str, previous: InsertionMark | None) -> RecentChanges:
-        """Like `poll`, for one collection whose `_id`s and timestamps cannot be relied on."""
+        """Find the recent changes in a collection by insertion order, without relying on `_id`s or timestamps."""
         with map_errors("inspect", collection):
             return find_recent_changes(self._by_database(collection)[database], previous)
 
     def infer_time(self, namespace: str, stated_name: str = "") -> onboarding.TimeColumn | None:
-        """Find the field that dates a collection's documents, as `tiering init` would."""
+        """Guess which field holds the creation time of a collection's documents, from a sample."""
         database, name = split_namespace(namespace)
         return onboarding.infer_time_field(self._by_database(name)[database], stated_name)
 
     def is_behind_main(self, database: str, collection: str) -> bool:
-        """Return whether the main database's collection of this name was inserted into no earlier than this one."""
+        """Return whether this collection's newest `_id` in the main database is at least as new as in `database`."""
         newest_ids = []
         with map_errors("inspect", collection):
             for name in (database, MAIN_DATABASE):
@@ -275,10 +282,10 @@ class PlatformServer:
         return sorted(names)
 
     def growth(self, collection: str, marks: Mapping[str, Watermark]) -> int:
-        """Return how many old documents a collection has gained since these marks; negative if it has lost any.
+        """Return how many old documents a collection has gained since `marks`, or a negative number if it has lost any.
 
-        Trims and recalls do not count, except of documents that no round has seen. Nor do slow writers, whose
-        documents `Watermark.recent_filter` matches, unless the two cannot be told apart.
+        Documents that the gateway removed or put back do not count, unless no copy had seen them yet. Late inserts that
+        `Watermark.recent_filter` matches do not count either, unless they cannot be told apart from old documents.
         """
         old_growth = self.count(collection, {name: mark.settled_filter for name, mark in marks.items()})
         old_growth -= sum(mark.settled for mark in marks.values())
@@ -288,7 +295,7 @@ class PlatformServer:
         return sum(totals) if sum(totals) <= 0 or old_growth or self.has_stubs(collection) else 0
 
     def has_stubs(self, collection: str) -> bool:
-        """Return whether a gateway has trimmed a collection."""
+        """Return whether the gateway has moved any of this collection's documents out of MongoDB."""
         return any(self.server.has_stubs(f"{name}.{collection}") for name in self.databases)
 
     def _count_total(self, database: str, collection: str, mark: Watermark) -> int:
@@ -324,14 +331,17 @@ class PlatformServer:
 
 
 def with_object_id(document: dict[str, Any]) -> dict[str, Any]:
-    """Normalise an ObjectId that an old version stored as a string, because exports cannot distinguish the two."""
+    """Convert a document's `_id` to an ObjectId if it is an ObjectId's hex string, and return the document.
+
+    Old versions of TradingAgents-CN stored such strings, and exports cannot distinguish the two forms.
+    """
     if isinstance(document["_id"], str) and ObjectId.is_valid(document["_id"]):
         document["_id"] = ObjectId(document["_id"])
     return document
 
 
 def id_key(document: Mapping[str, Any]) -> bytes:
-    """Return a document's raw `_id`."""
+    """Return a document's `_id` encoded as BSON bytes."""
     return edit.split_fields(encode_document({"_id": document["_id"]}))[b"_id"]
 
 
@@ -353,9 +363,10 @@ def _batch_size(collection: Collection[dict[str, Any]]) -> int:
 def _advance_watermark(
     collection: Collection[dict[str, Any]], route: CollectionRoute, previous: Watermark, latest: datetime
 ) -> tuple[Watermark, Mapping[str, Any]]:
-    """Return the next watermark, and a filter for the documents to read.
+    """Return a collection's new read position, and a filter for the documents changed since `previous`.
 
-    The platform has no index on its timestamps. So one scan finds the recent documents, and later queries name them.
+    TradingAgents-CN has no index on its timestamps. One scan therefore finds the recent documents, and later queries
+    select them by `_id`.
     """
     newest = collection.find_one({"_id": {"$lte": _id_at(latest)}}, {"_id": 1}, sort=[("_id", DESCENDING)])
     changed = {name: previous.changed.get(name) for name in route.changed_in or ()}
@@ -392,16 +403,16 @@ def _scan_documents(collection: Collection[dict[str, Any]], query: Mapping[str, 
 
 
 def _id_at(instant: datetime) -> ObjectId:
-    """Return the lowest ObjectId of a second."""
+    """Return the lowest ObjectId that could have been generated at the given time."""
     return ObjectId.from_datetime(max(instant, _FIRST))
 
 
 def platform_of(source: str) -> PlatformServer:
-    """Locate the platform's database from the path of its `.env` file, or from a URL without a password.
+    """Create a client for the TradingAgents-CN database from the path of its `.env` file, or from a MongoDB URL.
 
     Raises:
-        BadArgument: `source` is neither.
-        SettingsError: the URL contains a password, which other users could read in the process list.
+        BadArgument: `source` is neither a file nor a MongoDB URL.
+        SettingsError: The URL contains a password, which other users could read in the process list.
     """
     if source.startswith(("mongodb://", "mongodb+srv://")):
         if urlsplit(source).password:
@@ -421,7 +432,11 @@ def platform_of(source: str) -> PlatformServer:
 
 
 def platform_at(url: SecretStr | None) -> PlatformServer:
-    """Locate the platform's server from a URL, whose path may name a database. Raises SettingsError if unset."""
+    """Create a client for the TradingAgents-CN server at a MongoDB URL, whose path may name a database.
+
+    Raises:
+        SettingsError: The URL is not set.
+    """
     if url is None or not url.get_secret_value():
         hint = "Set TIERING_PLATFORM_URL: mongodb://user:password@host:27017/tradingagents?authSource=admin."
         raise SettingsError("find", "the platform's MongoDB", "no URL is configured", hint)

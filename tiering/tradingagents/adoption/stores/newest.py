@@ -24,7 +24,7 @@ from tiering.tradingagents.originals.stores.documents import split_documents, tr
 from tiering.tradingagents.originals.stores.server import BATCH_BYTES
 
 RECENT_DOCUMENTS = 100
-"""This many of the newest documents are read in every round, because a running analysis still updates its task."""
+"""The number of newest documents that every incremental copy rereads, because they may still be updated."""
 
 CHANGES_MAX = 20_000
 ATTEMPTS = 3
@@ -35,12 +35,12 @@ _POSITION_BYTES = 19
 
 @dataclass(frozen=True, slots=True)
 class InsertionMark:
-    """What a round saw of one collection.
+    """A summary of a MongoDB collection at one moment, against which later changes are detected.
 
     Attributes:
-        first, last: The positions of the oldest and the newest recent document.
-        digests: Short hashes of the recent documents.
-        older_count, older_bytes: The totals of all other documents.
+        first, last: The record IDs of the oldest and the newest of the most recently inserted documents.
+        digests: Short hashes of those recent documents.
+        older_count, older_bytes: The number and total size of all other documents.
     """
 
     first: int
@@ -51,17 +51,17 @@ class InsertionMark:
 
     @property
     def count(self) -> int:
-        """The number of all documents."""
+        """The total number of documents that the collection had."""
         return self.older_count + len(self.digests)
 
 
 @dataclass(frozen=True, slots=True)
 class RecentChanges:
-    """The changes since a mark.
+    """The changes found among a collection's most recently inserted documents since the previous check.
 
     Attributes:
         ids: The `_id`s of the recent documents that are new or have changed.
-        is_complete: Nothing suggests that any other document has changed.
+        is_complete: Whether all older documents appear to be unchanged.
         size_bytes: The size of the whole collection.
     """
 
@@ -79,7 +79,10 @@ class _SeenDocument(NamedTuple):
 
 
 def find_recent_changes(collection: Collection[dict[str, Any]], previous: InsertionMark | None) -> RecentChanges:
-    """Return a collection's changes since a mark, and the next mark. Without a mark, only the latter is meaningful."""
+    """Find the documents that were inserted or changed since the collection's summary `previous` was taken.
+
+    The result includes a new summary (`mark`) for the next call. If `previous` is None, only that summary is useful.
+    """
     # A write during the scan makes the totals disagree with it, which would cause a needless full comparison.
     for _ in range(ATTEMPTS):
         totals = _read_totals(collection)
@@ -121,7 +124,7 @@ def _scan_backwards(
 
 
 def _read_backwards(collection: Collection[dict[str, Any]]) -> Iterator[bytes]:
-    """Yield the raw documents, the last inserted one first, each with its position."""
+    """Yield a collection's raw BSON documents in reverse insertion order, each with its `$recordId` field."""
     batch_size = min(RECENT_DOCUMENTS + 1, 2 + BATCH_BYTES // (mean_document_bytes(collection) or 1))
     cursor = collection.find_raw_batches(sort=[("$natural", -1)], show_record_id=True, batch_size=batch_size)
     with closing(cursor):

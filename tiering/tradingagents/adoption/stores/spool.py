@@ -1,4 +1,4 @@
-"""Sort rows of text by time in a temporary SQLite file, and read them back in parts.
+"""Sort rows of text by timestamp in a temporary SQLite file, and read them back in batches of limited size.
 
 SQLite keeps any number of rows of any length ordered within 8 MB of memory. DuckDB's sort fails on long rows under a
 small memory limit, and without sorting every part would scan all rows.
@@ -25,7 +25,7 @@ Row = tuple[datetime, Sequence[str | None]]
 
 
 class SpoolTable:
-    """A table with one nullable text column for each of `names`."""
+    """A temporary SQLite table that sorts rows by timestamp on disk. It has a text column for each of `names`."""
 
     def __init__(self, database: sqlite3.Connection, names: Sequence[str]) -> None:
         self._database = database
@@ -43,9 +43,9 @@ class SpoolTable:
             self._database.executemany(f"INSERT INTO rows VALUES (?, ?{', ?' * len(self._schema)})", values)
 
     def parts(self, characters: int) -> Iterator[tuple[datetime, datetime, pa.Table]]:
-        """Yield the first timestamp, last timestamp and rows of each part, oldest first.
+        """Read the rows back in time order, and yield (first timestamp, last timestamp, rows) for each batch.
 
-        A part ends once it has reached `characters`. Rows with the same timestamp stay in one part.
+        A batch ends once its text has reached `characters`. Rows with the same timestamp stay in one batch.
         """
         first = None
         size = 0
@@ -69,6 +69,9 @@ class SpoolTable:
 
 @contextmanager
 def open_spool(names: Sequence[str], scratch: Path | None) -> Iterator[SpoolTable]:
-    """Create an empty spool in the scratch directory. Raises like `scratch_database`."""
+    """Create a temporary SQLite table for sorting rows on disk, in the directory `scratch`.
+
+    The errors are the same as for `scratch_database`.
+    """
     with scratch_database(scratch) as database:
         yield SpoolTable(database, names)

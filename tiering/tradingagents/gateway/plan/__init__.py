@@ -1,1 +1,1 @@
-"""Gateway logic without I/O: parsing messages, analysing commands, and describing trimmed documents."""
+"""The MongoDB proxy's logic that needs no I/O: parsing messages, and deciding which archived documents they need."""

@@ -1,7 +1,8 @@
-"""Count trimmed documents from the statistics (the "census") in their stub, without recalling them.
+"""Count archived documents from stored statistics, without copying the documents back into MongoDB.
 
-A census has the `count` of the documents, the values that all of them have (`shared`) and, if their times are BSON
-dates, those `times` in order. It is removed before the first of the documents is put back.
+Each group of archived documents has a small record (a stub) that includes these statistics (its census). They are the
+`count` of the documents, the values that all of them have (`shared`) and, if their timestamps are BSON dates, the
+sorted `times`. The statistics are removed before the first document is copied back.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class Tally(NamedTuple):
 
 
 def take_census(documents: Sequence[Document], time: str, fields: Iterable[str]) -> dict[str, Any]:
-    """Compute the statistics that let a stub's documents be counted after they are trimmed.
+    """Compute the statistics from which these documents can be counted after they are moved out of MongoDB.
 
     A field in `fields` is recorded only if it is top-level and has the same simple value in every document.
     """
@@ -42,7 +43,10 @@ def take_census(documents: Sequence[Document], time: str, fields: Iterable[str])
 
 
 def tally_matches(query: Any, stub: Document, time: str) -> list[Tally] | None:
-    """Count a stub's documents that match a filter, or return None if the stub's statistics cannot tell."""
+    """Count the documents in an archived group (a stub) that match a filter, using only the group's statistics.
+
+    Return None if the statistics are not enough to tell.
+    """
     census = stub.get("census")
     if not census or census["count"] != stub["count"]:
         return None

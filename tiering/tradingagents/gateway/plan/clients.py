@@ -14,7 +14,7 @@ BYPASS_HINT = "Connect the application to the gateway. See docs/runbooks/alerts.
 
 _SERVERS = ("NetworkInterface", "MongoDB Internal Client")
 _TOOL = re.compile(r"mongo|robo ?3t|studio ?3t|navicat|datagrip|dbeaver|nosqlbooster|pbm", re.IGNORECASE)
-"""The start of a tool's application name: mongosh, mongodump, MongoDB Compass, mongodb_exporter."""
+"""Matches the application names of administration tools, such as mongosh, mongodump and MongoDB Compass."""
 _PLATFORM_DRIVER = re.compile(r"PyMongo.*\|(Motor|async)")
 """Matches the driver name of TradingAgents-CN's backend.
 
@@ -30,8 +30,8 @@ def direct_hosts(operations: Iterable[Document], gateway_ids: Collection[int]) -
 def bypassing_hosts(operations: Iterable[Document], gateway_ids: Collection[int]) -> list[str]:
     """List the hosts from which the application connects directly to MongoDB, bypassing the gateway.
 
-    A client that is neither a known tool nor the platform's backend counts only while the gateway serves no
-    application. Otherwise it is taken for an administrator's script.
+    A client that is neither a known tool nor the TradingAgents-CN backend is listed only while no application uses the
+    gateway. Otherwise it is assumed to be an administrator's script.
     """
     applications = [op for op in operations if _is_client(op) and not _TOOL.match(op.get("appName", ""))]
     direct = [op for op in applications if op.get("connectionId") not in gateway_ids]

@@ -1,6 +1,7 @@
-"""Decide which trimmed documents a command could read, change or collide with.
+"""Decide which archived documents a MongoDB command could read, change or collide with.
 
-A command or pipeline stage that is not listed here, or has an unexpected shape, reaches everything.
+The gateway copies those documents back into MongoDB before it forwards the command. An unknown or malformed command or
+pipeline stage is assumed to need all archived documents.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ _OWN_SOURCES = frozenset({
     "$changeStream", "$collStats", "$currentOp", "$documents", "$indexStats", "$listLocalSessions", "$listSessions",
     "$planCacheStats", "$listSearchIndexes",
 })  # fmt: skip
-"""First stages that do not read the collection's documents."""
+"""The aggregation stages that can begin a pipeline without reading the collection's documents."""
 LOCAL_STAGES = _OWN_SOURCES | {
     "$addFields", "$bucket", "$bucketAuto", "$count", "$densify", "$fill", "$geoNear", "$group", "$limit", "$match",
     "$project", "$redact", "$replaceRoot", "$replaceWith", "$sample", "$set", "$setWindowFields", "$skip", "$sort",
@@ -58,12 +59,10 @@ LOCAL_STAGES = _OWN_SOURCES | {
 
 @dataclass(frozen=True, slots=True)
 class StubCatalog:
-    """A snapshot of the metadata from which the gateway decides which trimmed documents a command needs.
+    """The cached metadata from which the gateway decides which archived documents a command needs.
 
-    It holds the stub summaries and indexes of trimmed collections, and the options of all collections and views in the
-    same databases.
-
-    Each mapping is by namespace: `database.collection`.
+    It holds a summary of each collection's archived documents, those collections' indexes, and the options of all
+    collections and views in the same databases. Each mapping is keyed by `database.collection`.
     """
 
     summaries: Mapping[str, StubSummary]
@@ -71,9 +70,10 @@ class StubCatalog:
     options: Mapping[str, Document]
 
     def plain_summary(self, namespace: str) -> StubSummary | None:
-        """Return a collection's stub summary, or None if it is missing or unsuitable for simple comparisons.
+        """Return the summary of a collection's archived documents, if it can be used for simple comparisons.
 
-        It is unsuitable if the stubs use different time fields, or if the collection is now a view or has a collation.
+        Return None if there is no summary, if the documents were archived by different time fields, or if the
+        collection is now a view or has a collation.
         """
         summary = self.summaries.get(namespace)
         options = self.options.get(namespace, ())
@@ -81,7 +81,7 @@ class StubCatalog:
 
 
 def reach_of(command: Document, catalog: StubCatalog) -> dict[str, Reach]:
-    """Return, by namespace, which trimmed documents must be back before the server runs a command."""
+    """Describe, per collection, the archived documents that must be back in MongoDB before it runs this command."""
     analysis = _CommandAnalysis(catalog)
     try:
         analysis.add_command(command["$db"], command)
@@ -91,7 +91,7 @@ def reach_of(command: Document, catalog: StubCatalog) -> dict[str, Reach]:
 
 
 class _CommandAnalysis:
-    """Works out which trimmed documents one command could touch.
+    """Works out which of the documents that were moved out of MongoDB one command could touch.
 
     If the command cannot be analysed, the methods raise one of the errors that `reach_of` catches.
     """

@@ -1,8 +1,7 @@
-"""Translate a MongoDB filter into a query for the stubs whose trimmed documents could match it.
+"""Translate a client's MongoDB filter into a query for the groups of archived documents that could match it.
 
-The query may select too many stubs, but never too few.
-
-Only `$and`, `$or`, `$eq`, `$in` and comparisons are read. Any other clause is taken to match every document.
+Each group is described by a small record (a stub). The query may select too many stubs, but never too few. Only `$and`,
+`$or`, `$eq`, `$in` and comparisons are analysed. Any other clause is assumed to match every document.
 """
 
 from __future__ import annotations
@@ -14,12 +13,15 @@ from tiering.tradingagents.gateway.plan.id_runs import entries_for
 from tiering.tradingagents.gateway.plan.stubs import Document, StubSummary, hash_token, kind_of
 
 Box = dict[tuple[str, str], Any]
-"""A set of constraints on trimmed documents, combined with AND.
+"""Conditions that an archived document must all meet in order to match one branch of a client's filter.
 
-The key ("$in", field) maps to a set of values. The key ("$gte" or "$lte", kind) maps to a bound on the time.
+The key ("$in", field) maps to a set of allowed values. The key ("$gte" or "$lte", type) maps to a time limit.
 """
 Reach = list[Box]
-"""The trimmed documents that a filter can match, as boxes combined with OR. An empty list matches nothing."""
+"""A simplified filter that describes which archived documents a command could match.
+
+It is a list of alternatives (`Box`), combined with OR. An empty list matches nothing.
+"""
 
 EVERYTHING: Reach = [{}]
 _BOUNDS = {"$gt": "$gte", "$gte": "$gte", "$lt": "$lte", "$lte": "$lte"}
@@ -28,7 +30,10 @@ _VALUES_MAX = 20_000
 
 
 def reach_of_filter(query: Any, summary: StubSummary, is_collated: bool = False) -> Reach:
-    """Describe which trimmed documents a filter can match. With a collation, string conditions are ignored."""
+    """Simplify a MongoDB filter to conditions that can be checked against the records of archived documents.
+
+    The result may match more documents than the filter. With a collation, conditions on strings are ignored.
+    """
     reach = EVERYTHING
     for field, test in query.items() if isinstance(query, dict) else ():
         if field == "$or" and isinstance(test, list):
@@ -45,16 +50,16 @@ def reach_of_filter(query: Any, summary: StubSummary, is_collated: bool = False)
 
 
 def intersect_reaches(first: Reach, second: Reach) -> Reach:
-    """Combine two reaches with AND. A reach describes the trimmed documents that a filter can match."""
+    """Combine two simplified filters on archived documents with AND."""
     if first is EVERYTHING or not second:
         return second
     return unite_reaches([[_intersect_boxes(left, right) for left in first for right in second]])
 
 
 def unite_reaches(reaches: Iterable[Reach]) -> Reach:
-    """Combine reaches with OR. A reach describes the trimmed documents that a filter can match.
+    """Combine simplified filters on archived documents with OR.
 
-    More than eight alternatives are merged into broader ones, to keep the stub query small.
+    More than eight alternatives are merged into broader ones, to keep the resulting query small.
     """
     boxes = [box for reach in reaches for box in reach]
     if not all(boxes):
@@ -68,7 +73,10 @@ def unite_reaches(reaches: Iterable[Reach]) -> Reach:
 
 
 def stub_query(namespace: str, reach: Reach) -> dict[str, Any]:
-    """Build the MongoDB filter for the stubs that may cover the documents in a non-empty `reach`."""
+    """Build a MongoDB query for the groups of archived documents (stubs) that may match a simplified filter.
+
+    The filter `reach` must not be empty.
+    """
     alternatives = []
     for box in reach:
         conditions: list[Document] = []

@@ -1,8 +1,7 @@
-"""Compress a stub's list of `_id`s, so that it needs fewer index entries.
+"""Compress the list of `_id`s in a record of archived documents, so that it needs fewer index entries.
 
-A bulk insert produces consecutive ObjectIds. Such a run of IDs is stored as a single entry.
-
-A run has one of `RUN_LENGTHS` and begins at a multiple of it, so an `_id` is found by looking for three entries.
+A bulk insert produces consecutive ObjectIds, and such a run of IDs is stored as a single entry. A run has one of the
+`RUN_LENGTHS` and begins at a multiple of that length, so any `_id` can be found by looking for three entries.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def pack_ids(ids: Sequence[Any]) -> list[Any]:
 
 
 def unpack_ids(entries: Iterable[Any], object_id: Callable[[bytes], Any]) -> Iterator[Any]:
-    """Reverse `pack_ids`."""
+    """Yield the individual `_id`s from a list in which `pack_ids` has compressed runs of consecutive ObjectIds."""
     for entry in entries:
         if isinstance(entry, bytes):
             first = int.from_bytes(entry[:12])

@@ -1,6 +1,6 @@
-"""Decide which trimmed documents the gateway must recall because of MongoDB indexes.
+"""Decide which archived documents the gateway must copy back into MongoDB because of the collection's indexes.
 
-A write may collide with a trimmed document in a unique index, and creating some indexes requires all documents.
+A write may collide with an archived document in a unique index, and creating some indexes requires all documents.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ def update_conflict_filters(query: Document, update: Any, is_upsert: bool, index
 
 
 def needs_documents(new: Document, existing: Sequence[Document]) -> bool:
-    """Return whether the outcome of creating an index can depend on the documents.
+    """Return whether creating the index `new` could succeed or fail depending on the collection's documents.
 
-    It cannot if the index exists, as at every start of an application. Apart from unique indexes, a compound index
-    refuses parallel arrays, and text, hashed and geospatial indexes refuse some values.
+    It cannot if the index already exists, which is usual when an application starts. Otherwise, a unique index rejects
+    duplicates, a compound index rejects parallel arrays, and text, hashed and geospatial indexes reject some values.
     """
     if any(old["name"] == new.get("name") or _signature(old) == _signature(new) for old in existing):
         return False

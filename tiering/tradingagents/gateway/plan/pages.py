@@ -1,7 +1,7 @@
-"""Analyse reads with a limit ("pages"), so that the gateway need not recall all that their filter matches.
+"""Analyse MongoDB reads that have a limit, so that the gateway can restore as few archived documents as possible.
 
-Such a read is tried first. If it returns a full page, only trimmed documents that sort no later than the last one on
-that page could have changed it.
+Such a read (a page) is first run on the documents in MongoDB. If it returns a full page, only archived documents that
+sort no later than the page's last document could change the result.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from tiering.tradingagents.gateway.plan.stubs import DATE, INTEGER, TEXT, Docume
 
 _FIND = NEUTRAL_OPTIONS | {"find", "filter", "sort", "projection", "skip", "limit", "batchSize", "singleBatch", "hint"}
 _AGGREGATE = NEUTRAL_OPTIONS | {"aggregate", "pipeline", "cursor", "hint"}
-"""The options that a page read may use: they allow sending it twice, and keep the order of stored values."""
+"""The `aggregate` options with which a read with a limit can safely be sent twice and keeps its sort order."""
 _PAGE_STAGES = (["$sort", "$limit"], ["$sort", "$skip", "$limit"], ["$limit"])
 _LIMIT_MAX = 2**31 - 2
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A read with a limit.
+    """A MongoDB `find` or `aggregate` command that has a limit, and so returns one page of results.
 
     Attributes:
-        field: what it is sorted by: the time or `_id`. Empty if it is unsorted.
-        direction: 1 or -1, as in its sort.
-        batch_options: what the command needs to return the page in its first batch.
+        field: The sort field, which is the time field or `_id`. It is empty if the read is unsorted.
+        direction: The sort direction, 1 or -1.
+        batch_options: The options to add to the command so that its first batch contains the whole page.
     """
 
     namespace: str
@@ -41,9 +41,9 @@ class Page:
     batch_options: Document
 
     def contenders(self, documents: Sequence[Document]) -> Reach | None:
-        """Describe the trimmed documents that could belong on this page in place of the returned `documents`.
+        """Return a filter for the archived documents that could displace any of the `documents` on this page.
 
-        Return None if that cannot be determined from the page.
+        Return None if the page does not reveal that, for example because it is not full.
         """
         if len(documents) != self.limit:
             return None

@@ -1,9 +1,8 @@
-"""Compute the contents of a stub, the small record that describes documents moved out of MongoDB.
+"""Compute the contents of a stub, the small record that describes a group of documents moved out of MongoDB.
 
-The gateway uses stubs to rule out that a filter matches those documents, without reading them.
-
-A stub has the `_id`s, the range of the time field, and a hash (*token*) of each value of some other fields. The
-`StubSummary` of all stubs of a collection is small enough to be kept in memory.
+The gateway uses stubs to rule out that a filter matches those documents, without reading them. A stub has the `_id`s,
+the range of the time field, and a hash (token) of each value of some other fields. The `StubSummary` of all stubs of a
+collection is small enough to be kept in memory.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from tiering.policy.spans import subtract_span
 
 Document = Mapping[str, Any]
 Extents = Mapping[str, Sequence[Any]]
-"""Kind → the lowest and the highest value of that kind. MongoDB's comparisons never match across kinds."""
+"""The lowest and highest value for each BSON type. Types are kept apart, because MongoDB's filters do so too."""
 
 TEXT = "text"
 DATE = "date"
@@ -28,18 +27,21 @@ OBJECT_ID = "objectId"
 INTEGER = "integer"
 _KINDS = {"str": TEXT, "datetime": DATE, "ObjectId": OBJECT_ID, "int": INTEGER, "Int64": INTEGER}
 DOCUMENT_BYTES_MAX = 4 << 20
-"""The size limit for trimming a document: the delete's filter repeats it, and a command is limited to 16 MiB."""
+"""The size of the largest document that can be moved out of MongoDB.
+
+The delete command contains the whole document in its filter, and a command is limited to 16 MiB.
+"""
 _KEY_LENGTH_MAX = 256
 _VALUES_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class StubSummary:
-    """The time ranges, `_id` ranges and hashed fields that summarise all trimmed documents of a collection.
+    """A summary of a collection's archived documents: their ranges of times and `_id`s, and their searchable fields.
 
     Attributes:
-        time: the time field; empty if the stubs were made with different ones.
-        fields: the fields whose values every stub has hashed.
+        time: The time field, or an empty string if the documents were archived by different time fields.
+        fields: The fields for which hashes of the values are stored for all archived documents.
     """
 
     time: str
@@ -66,27 +68,30 @@ def kind_of(value: Any) -> str | None:
 
 
 def is_listable(value: Any) -> bool:
-    """Return whether a value's type and length allow a stub to store it verbatim, as an `_id` or a time."""
+    """Return whether an `_id` or timestamp is simple and short enough to store in a record of archived documents."""
     return kind_of(value) is not None and not (isinstance(value, str) and len(value) > _KEY_LENGTH_MAX)
 
 
 def hash_token(namespace: str, field: str, value: Any) -> int:
-    """Hash a field's value into the 64-bit token that stubs store for equality lookups.
+    """Hash a field's value to a 64-bit integer, by which equality filters are matched against archived documents.
 
-    The value must be of a type that `kind_of` accepts. A collision only causes an unnecessary recall.
+    The value must be of a type that `kind_of` accepts. A collision only restores some documents unnecessarily.
     """
     text = f"{namespace}\0{field}\0{int(value) if isinstance(value, int) else value}"
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "little", signed=True)
 
 
 def trim_cutoff(now: datetime, window: Span) -> datetime:
-    """Return the time before which documents are trimmed. It advances by months or days, so that stubs are not tiny."""
+    """Return the cutoff time: documents older than this are moved out of MongoDB.
+
+    It is rounded down to a whole day or month, so that documents are not moved in tiny groups.
+    """
     day = subtract_span(now, window).replace(hour=0, minute=0, second=0, microsecond=0)
     return day.replace(day=1) if window.months else day
 
 
 def trim_obstacle(options: Document, indexes: Iterable[Document]) -> str | None:
-    """Return why a collection cannot be trimmed, or None."""
+    """Return why documents cannot be moved out of a collection, such as a TTL index, or None if they can."""
     if "expireAfterSeconds" in options or any("expireAfterSeconds" in index for index in indexes):
         return "the collection has a TTL index, which would not expire moved documents"
     reasons = {
@@ -100,9 +105,9 @@ def trim_obstacle(options: Document, indexes: Iterable[Document]) -> str | None:
 
 
 def token_fields(lookups: Iterable[str], indexes: Iterable[Document], time: str) -> list[str]:
-    """List the fields whose values a stub hashes: `lookups`, and the fields of unique indexes.
+    """List the fields by which archived documents must stay searchable: `lookups` and those of unique indexes.
 
-    The unique fields are needed to check inserts against trimmed documents.
+    The unique fields are needed to check new documents for duplicates of archived documents.
     """
     unique = [field for index in indexes if index.get("unique") for field in index["key"]]
     fields = [field for field in dict.fromkeys([*lookups, *unique]) if field not in (time, "_id")]
@@ -110,9 +115,9 @@ def token_fields(lookups: Iterable[str], indexes: Iterable[Document], time: str)
 
 
 def hashable_values(document: Document, time: str, fields: Iterable[str]) -> list[tuple[str, Any]] | None:
-    """List the (field, value) pairs to hash for a document, or return None if it cannot be trimmed.
+    """List the (field, value) pairs by which a document must stay searchable after it is moved out of MongoDB.
 
-    A document cannot be trimmed if a stub cannot describe it, or if reinserting it would change it.
+    Return None if the document cannot be moved, because it cannot be described or because reinserting would change it.
     """
     at = document.get(time)
     if not (is_listable(document["_id"]) and is_listable(at) and kind_of(at) in (DATE, TEXT)):
@@ -125,19 +130,20 @@ def hashable_values(document: Document, time: str, fields: Iterable[str]) -> lis
 
 
 def summarise(ids: Iterable[Any], times: Iterable[Any], time: str, fields: Sequence[str]) -> StubSummary:
-    """Return the summary of one stub."""
+    """Summarise a group of archived documents by the ranges of their `_id`s and timestamps."""
     return StubSummary(time, fields, _extents(times), _extents(ids))
 
 
 def is_dated_as(time: str | datetime, at: datetime) -> bool:
-    """Return whether a document's time equals `at`, the time of its saved original. Strings are compared by day."""
+    """Return whether a document's timestamp equals `at`, the time of its saved copy. Strings are compared by day."""
     return time[:10] == at.date().isoformat() if isinstance(time, str) else time == at.replace(tzinfo=None)
 
 
 def narrow_times(stub: Document, times: Sequence[datetime]) -> dict[str, Any]:
-    """Return a stub's new `first` and `last` bounds, given the times of its remaining documents' originals.
+    """Recompute the time range (`first` and `last`) of a group of archived documents after some were taken out.
 
-    Return {} unless the stub records that those times agree with the documents' own times (`is_dated`).
+    `times` are the timestamps of the remaining saved copies. Return {} unless the group's record (`stub`) says that
+    those timestamps agree with the documents' own.
     """
     if not stub.get("is_dated"):
         return {}

@@ -1,9 +1,8 @@
-"""Answer `count`, `distinct`, `$count` and `$group` without recalling trimmed documents.
+"""Answer `count`, `distinct`, `$count` and `$group` without copying archived documents back into MongoDB.
 
-The answer combines MongoDB's own result with the statistics that the stubs record.
-
-For a pipeline, the subtotals of the stubs join the server's groups as literals, and a second `$group` merges them.
-So MongoDB still compares the keys, chooses the types and runs the later stages.
+The answer combines MongoDB's own result with the statistics stored for each group of archived documents. In a pipeline,
+those subtotals are appended to the server's groups as literals, and a second `$group` merges them. MongoDB therefore
+still compares the keys, chooses the types and runs the later stages.
 """
 
 from __future__ import annotations
@@ -37,7 +36,10 @@ class Total:
     later_stages: Sequence[Document] = ()
 
     def subtotals(self, stub: Document) -> list[dict[str, Any]] | None:
-        """Return what the `$group` yields for a stub's documents; None if they must be recalled."""
+        """Compute the `$group` results for one group of archived documents (a stub) from its stored statistics.
+
+        Return None if the statistics are not enough, so that the documents must be copied back into MongoDB.
+        """
         try:
             tallies = tally_matches({"$and": self.filters}, stub, self.time)
             return None if tallies is None else [self._subtotal(tally) for tally in tallies]
@@ -61,7 +63,7 @@ class Total:
         return list(merged.values())
 
     def pipeline_with(self, subtotals: Sequence[Document]) -> list[Document]:
-        """Return the pipeline of an `aggregate` that includes the subtotals."""
+        """Return an aggregation pipeline that merges the archived documents' subtotals into MongoDB's own groups."""
         literals = [  # `$documents` needs MongoDB 5.1. `$facet` yields one document, even from none.
             {"$limit": 1},
             {"$facet": {"rows": [{"$count": "n"}]}},
@@ -79,7 +81,7 @@ class Total:
         ]
 
     def result_with(self, answer: Document, subtotals: Sequence[Document]) -> dict[str, Any] | None:
-        """Add the stubs' subtotals to MongoDB's answer, and return the reply fields that change.
+        """Add the archived documents' subtotals to MongoDB's reply, and return the reply fields that change.
 
         Return None if the values of a `distinct` cannot be compared in Python.
         """
@@ -97,7 +99,11 @@ class Total:
         return {field: next(iter(accumulator)) for field, accumulator in self.group.items() if field != "_id"}
 
     def _subtotal(self, tally: Tally) -> dict[str, Any]:
-        """Compute the `$group` output for one tally. Raises LookupError if the tally lacks a required value."""
+        """Compute the `$group` output for a set of documents of which only the count and value ranges are known.
+
+        Raises:
+            LookupError: The value ranges do not determine a required value.
+        """
         key = self.group["_id"]
         subtotal: dict[str, Any] = {}
         if isinstance(key, dict):
@@ -114,7 +120,10 @@ class Total:
 
 
 def parse_total(command: Document, catalog: StubCatalog) -> Total | None:
-    """Parse a counting or grouping command into a `Total`, or return None if stubs cannot help to answer it."""
+    """Parse a MongoDB command that counts or groups documents into a `Total`.
+
+    Return None if the command cannot be answered from the statistics stored for archived documents.
+    """
     name = next(iter(command), "")
     if name not in _OPTIONS or not command.keys() <= _OPTIONS[name]:
         return None
@@ -160,7 +169,7 @@ def _parse_pipeline(command: Document, namespace: str, time: str) -> Total | Non
 
 
 def _is_simple_group(group: Document) -> bool:
-    """Return whether a group has a key of fields and constants, and only counts, minima and maxima."""
+    """Return whether a `$group` stage groups only by fields and constants, and computes only count, min and max."""
     key = group.get("_id", ...)
     for name, part in key.items() if isinstance(key, dict) else [("_id", key)]:
         if not name.isidentifier() or not (part is None or kind_of(part)):

@@ -1,4 +1,4 @@
-"""The framing of MongoDB's wire protocol. Documents stay bytes here.
+"""Parse and build the messages of MongoDB's wire protocol, without decoding the BSON documents inside them.
 
 https://www.mongodb.com/docs/manual/reference/mongodb-wire-protocol/
 """
@@ -32,8 +32,8 @@ class WireMessage(NamedTuple):
     """A parsed message of MongoDB's wire protocol.
 
     Attributes:
-        preamble: what a legacy opcode has between its flags and its document.
-        sequences: name → concatenated documents, which stand for an array field of the body.
+        preamble: For a legacy opcode, the bytes between the flags and the document.
+        sequences: The OP_MSG document sequences, by name. Each is concatenated BSON, and stands for an array field.
     """
 
     request_id: int
@@ -62,7 +62,11 @@ def has_more_to_come(data: bytes) -> bool:
 
 
 def parse(data: bytes) -> WireMessage:
-    """Split a whole message. The checksum, if any, is left for the server to verify. Raises Malformed."""
+    """Parse a complete MongoDB wire protocol message. Any checksum is left for the server to verify.
+
+    Raises:
+        Malformed: The message is invalid or uses an unsupported opcode.
+    """
     if length_of(data) != len(data):
         raise Malformed("the message differs in length from its header")
     _, request_id, response_to, opcode, flags = _HEADER.unpack_from(data)

@@ -27,7 +27,7 @@ def encode(document: Document) -> bytes:
 
 
 def decode(data: bytes) -> dict[str, Any]:
-    """Decode a document. Raises Malformed."""
+    """Decode a BSON document, or raise Malformed if it is invalid."""
     try:
         return bson.decode(data, _OPTIONS)
     except _ERRORS:
@@ -44,7 +44,7 @@ def decode_exactly(data: bytes) -> dict[str, Any] | None:
 
 
 def split(documents: bytes) -> Iterator[bytes]:
-    """Split concatenated documents."""
+    """Split concatenated BSON documents, and yield the bytes of each."""
     offset = 0
     while offset < len(documents):
         # The smallest document has 5 bytes. A malformed length of 0 would otherwise loop forever.
@@ -87,7 +87,7 @@ def edit_message(message: wire.WireMessage, *, without: Iterable[str] = (), **ad
 
 @dataclass(frozen=True, slots=True)
 class _DocumentSequence:
-    """The documents of a bulk write, which are decoded only if their collection has stubs."""
+    """The BSON documents of a bulk write. They are decoded lazily, only if the collection has archived documents."""
 
     documents: bytes
 

@@ -1,4 +1,4 @@
-"""The MongoDB server behind the gateway: its address, its catalog, its operations and the application's documents."""
+"""Access the MongoDB server behind the gateway: inspect it, and read, delete and reinsert documents."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ from tiering.tradingagents.gateway.stores import codec
 
 NAME = "the MongoDB behind the gateway"
 KEEPER = "tiering gateway "
-"""The application name of a keeper's connections begins with this."""
+"""The prefix of the application name with which a gateway connects to MongoDB, so that others can detect it."""
 OWN_SCAN = "tiering: documents to trim"
-"""The comment that marks the trim's own scan. Unlike other cursors, it does not protect documents from trimming."""
+"""The comment that marks Tiering's own scan for documents to archive.
+
+Documents that other open cursors may need are not archived, but this scan's cursor is ignored.
+"""
 CONNECT_SECONDS = 5
 _COMPARED_AT_ONCE = 25
 _IDS_AT_ONCE = 1000
@@ -38,10 +41,12 @@ _ISO_DAY = r"^\d{4}-\d\d-\d\d"
 
 
 class UpstreamServer:
-    """The gateway's own connections, which log in with TIERING_PLATFORM_URL. Thread-safe.
+    """The gateway's own client for the MongoDB server behind it, which logs in with TIERING_PLATFORM_URL.
+
+    The class is thread-safe.
 
     Raises:
-        SettingsError: there is no URL.
+        SettingsError: No URL is configured.
     """
 
     def __init__(self, url: SecretStr | None, application: str) -> None:
@@ -63,7 +68,7 @@ class UpstreamServer:
 
     @property
     def client(self) -> MongoClient[dict[str, Any]]:
-        """The driver's client. Raises StoreUnavailable after `close`."""
+        """The PyMongo client. Accessing it after `close` raises StoreUnavailable."""
         with self._lock:
             if self._is_closed:
                 raise errors.StoreUnavailable(
@@ -76,9 +81,9 @@ class UpstreamServer:
             return self._client.get()
 
     def close(self) -> None:
-        """Close the connections permanently.
+        """Close the connections to MongoDB permanently.
 
-        If a thread could reopen them, the next `StubKeeper` would take this one to be running, and wait.
+        If a thread could reopen them, the next gateway would assume that this one is still running, and would wait.
         """
         with self._lock:
             self._is_closed = True
@@ -144,7 +149,7 @@ class UpstreamServer:
             raise errors.AccessDenied(exc.operation, exc.subject, exc.cause, hint) from exc
 
     def gateways(self) -> list[str]:
-        """List the hosts from which other keepers are connected."""
+        """List the hosts from which other gateways are connected to this MongoDB server."""
         keeper_ops = [op for op in self.operations() if op["type"] == "op" and op.get("appName", "").startswith(KEEPER)]
         return [op.get("client", "").rpartition(":")[0] for op in keeper_ops]
 
@@ -182,9 +187,10 @@ class UpstreamServer:
         return names
 
     def unusable_time_type(self, window: HotWindow) -> str | None:
-        """Return the BSON type of the first document's time field if no document has a usable time, else None.
+        """Return None if the collection is empty or has a usable timestamp, or else the time field's BSON type.
 
-        A trim can use a BSON date, or a string that begins with an ISO date.
+        The type is that of the first document. A usable timestamp is a BSON date, or a string that begins with an ISO
+        date.
         """
         collection = self._collection(window.namespace)
         is_usable = {"$or": [{window.time: {"$type": "date"}}, {window.time: {"$regex": _ISO_DAY}}]}
@@ -195,7 +201,10 @@ class UpstreamServer:
             return next((document["type"] for document in collection.aggregate(stages)), None)
 
     def find_older(self, window: HotWindow, before: datetime) -> Iterator[dict[str, Any]]:
-        """Yield `_id`, `series` and `size` of the documents before a day, series by series, newest first."""
+        """Yield the `_id`, size and series of each document older than `before`, sorted by series and newest first.
+
+        A series is a group of documents with the same values in the fields `window.series`, such as one stock's prices.
+        """
         text = {"$lt": before.date().isoformat(), "$regex": _ISO_DAY}
         series = {"values": [f"${field}" for field in window.series], "type": {"$type": f"${window.time}"}}
         stages: list[Document] = [
@@ -218,7 +227,7 @@ class UpstreamServer:
             yield from cursor
 
     def read(self, namespace: str, ids: Sequence[Any]) -> list[bytes]:
-        """Read documents as they are stored, in the order of `_id`."""
+        """Read the documents with the given `_id`s as raw BSON, sorted by `_id`."""
         with map_errors("read", namespace):
             cursor = self._collection(namespace).find_raw_batches({"_id": {"$in": ids}}, batch_size=len(ids) + 1)
             return [document for batch in iter_raw_batches(cursor.sort("_id")) for document in codec.split(batch)]
@@ -232,7 +241,10 @@ class UpstreamServer:
             return {document["_id"] for query in queries for document in collection.find(query, {"_id": 1})}
 
     def remove_unchanged(self, namespace: str, ids: Sequence[Any], documents: Sequence[bytes]) -> int:
-        """Delete documents, each only if it still equals its copy, and count them. This needs no transaction."""
+        """Delete each document only if it still equals the given copy, and return the number deleted.
+
+        This needs no transaction.
+        """
         deletes = []
         for at in range(0, len(ids), _COMPARED_AT_ONCE):
             copies = [RawBSONDocument(document) for document in documents[at : at + _COMPARED_AT_ONCE]]

@@ -25,7 +25,7 @@ _OBJECT_ID_FIRST = b"\x07_id\0"
 
 
 def identity_of(document: bytes) -> str:
-    """Return a document's `_id` as the text of the column `id`."""
+    """Return a BSON document's `_id` as text, in the form that the table `originals` stores in its column `id`."""
     # The usual document begins with its length (4 bytes), the type and name of `_id` (5), and an ObjectId (12).
     if document.startswith(_OBJECT_ID_FIRST, 4):
         return document[9:21].hex()
@@ -33,7 +33,7 @@ def identity_of(document: bytes) -> str:
 
 
 def is_object_id(identity: str) -> bool:
-    """Return whether a result of `identity_of` stands for an ObjectId."""
+    """Return whether an `_id` in text form is an ObjectId, that is, 24 hexadecimal digits."""
     return _OBJECT_ID.fullmatch(identity) is not None
 
 
@@ -46,7 +46,7 @@ def try_decode(document: bytes) -> dict[str, Any] | None:
 
 
 def split_documents(data: bytes) -> Iterator[bytes]:
-    """Split concatenated documents."""
+    """Split concatenated BSON documents, and yield the bytes of each."""
     begin = 0
     while begin < len(data):
         end = begin + int.from_bytes(data[begin : begin + 4], "little")

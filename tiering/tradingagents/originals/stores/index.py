@@ -1,4 +1,4 @@
-"""Match stored versions with a server's documents in a temporary SQLite file, so that memory does not grow."""
+"""Compare saved document versions with a MongoDB server's documents in a temporary SQLite file, to save memory."""
 
 from __future__ import annotations
 
@@ -22,12 +22,10 @@ _UNSEEN = "NOT EXISTS (SELECT 1 FROM seen s WHERE s.namespace = r.namespace AND 
 
 
 class VersionIndex:
-    """A temporary SQLite index for comparing saved originals with the documents on a MongoDB server.
+    """A temporary SQLite index for comparing Tiering's saved copies with the documents on a MongoDB server.
 
-    It holds each document's latest saved version and deletion mark, the versions that stubs refer to, and the documents
-    that the current pass has seen.
-
-    Times of saving are microseconds since 1970.
+    It holds each document's latest saved version and deletion, the versions of archived documents, and the documents
+    that the current run has seen. Save times are in microseconds since 1970.
     """
 
     def __init__(self, database: sqlite3.Connection) -> None:
@@ -35,7 +33,7 @@ class VersionIndex:
         database.executescript(_SCHEMA)
 
     def add_stored(self, rows: Iterable[tuple[str, VersionReference, int]]) -> None:
-        """Add rows of the store in any order, each with its namespace and time of saving."""
+        """Add saved document versions to the index, as (collection, reference, save time) tuples in any order."""
         new_values = ", ".join(f"excluded.{name}" for name in _REF.split(", "))
         self._database.executemany(
             f"""INSERT INTO stored VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, id, is_mark)
@@ -44,7 +42,7 @@ class VersionIndex:
         )
 
     def add_trimmed(self, namespace: str, refs: Iterable[VersionReference]) -> None:
-        """Add the document versions that stubs refer to, whose documents were trimmed from the server."""
+        """Add to the index the versions of the documents that the gateway has moved out of MongoDB."""
         rows = ((namespace, *_ref_to_row(ref)) for ref in refs)
         self._database.executemany("INSERT OR REPLACE INTO trimmed VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
 
@@ -54,14 +52,14 @@ class VersionIndex:
         self._database.executemany("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, NULL)", rows)
 
     def add_deleted(self, namespace: str, documents: Mapping[str, bytes]) -> None:
-        """Add the last versions of deleted documents to those that `documents` yields."""
+        """Add the last saved contents of deleted documents to the index, so that the method `documents` yields them."""
         self._database.executemany(
             "INSERT INTO seen SELECT namespace, id, ?, deleted FROM latest WHERE namespace = ? AND id = ?",
             ((document, namespace, identity) for identity, document in documents.items()),
         )
 
     def versions(self, namespace: str, ids: Iterable[str]) -> dict[str, str]:
-        """Return the latest version by `_id`, omitting documents that are not stored or are marked as deleted."""
+        """Map each `_id` to the hash of its latest saved version, omitting unsaved and deleted documents."""
         select = """SELECT id, version FROM latest
                     WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
         return dict(self._database.execute(select, (namespace, json.dumps(list(ids)))))
@@ -78,7 +76,7 @@ class VersionIndex:
         return ((_row_to_ref(row[1:]), row[0]) for row in self._database.execute(select, (namespace,)))
 
     def are_latest(self, namespace: str, members: Sequence[StubMember]) -> bool:
-        """Return whether all these stub members refer to the latest version of a document that is not deleted."""
+        """Return whether each of these archived documents is the latest saved version, and is not marked as deleted."""
         select = """SELECT id, saved, version FROM latest
                     WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
         rows = self._database.execute(select, (namespace, json.dumps([member.id for member in members])))
@@ -91,17 +89,17 @@ class VersionIndex:
             self._database.execute(f"DELETE FROM {table} WHERE namespace = ?", (namespace,))
 
     def omit_copies(self, namespace: str, preferred: str) -> None:
-        """Hide from `documents` each document of `namespace` whose `_id` is stored or was seen in `preferred`."""
+        """Stop yielding the documents of the collection `namespace` whose `_id` also occurs in `preferred`."""
         for table in ("stored", "seen"):
             exists = f"EXISTS (SELECT 1 FROM {table} p WHERE p.namespace = ? AND p.id = seen.id)"
             self._database.execute(f"DELETE FROM seen WHERE namespace = ? AND {exists}", (namespace, preferred))
 
     def unseen_refs(self, namespace: str) -> Iterator[VersionReference]:
-        """Yield the last version of each document that is neither seen nor marked as deleted."""
+        """Yield the latest saved version of each document that this run has not seen and is not marked as deleted."""
         return self._select_refs("latest", "deleted IS NULL", namespace)
 
     def unseen_trimmed(self, namespace: str) -> Iterator[VersionReference]:
-        """Yield the references of trimmed documents that this pass has not seen yet."""
+        """Yield references to the documents that were moved out of MongoDB and that this run has not seen yet."""
         return self._select_refs("trimmed", "1", namespace)
 
     def deleted_refs(self, namespace: str, after: int) -> Iterator[VersionReference]:
@@ -109,7 +107,7 @@ class VersionIndex:
         return self._select_refs("latest", f"deleted > {after:d}", namespace)
 
     def any_confidential(self) -> VersionReference | None:
-        """Return one of the current versions that are in the vault."""
+        """Return a reference to any current document that is stored encrypted, or None if there is none."""
         select = f"SELECT {_REF} FROM latest WHERE vault IS NOT NULL AND deleted IS NULL LIMIT 1"
         return next(map(_row_to_ref, self._database.execute(select)), None)
 
@@ -119,13 +117,16 @@ class VersionIndex:
         return int(self._database.execute(select, (namespace,)).fetchone()[0] or 0)
 
     def documents(self, namespace: str) -> Iterator[tuple[bytes, int | None]]:
-        """Yield the documents in the order of `_id`, and then the deleted ones, each with the time of its mark."""
+        """Yield (BSON, deletion time) for a collection's indexed documents, in `_id` order and with deleted ones last.
+
+        The deletion time is None for a document that is not deleted.
+        """
         select = "SELECT document, deleted FROM seen WHERE namespace = ? AND document IS NOT NULL AND deleted {}"
         for condition in ("IS NULL ORDER BY id", "IS NOT NULL"):
             yield from self._database.execute(select.format(condition), (namespace,))
 
     def _select_refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
-        """Yield unseen references, ordered by year so that a batch needs few lake files.
+        """Yield references to the documents that this run has not seen, sorted so that a batch needs few Parquet files.
 
         SQLite reads all rows to sort them, so the caller may write to the index while it iterates.
         """

@@ -1,4 +1,4 @@
-"""Read collection definitions, raw documents and stubs from the MongoDB server whose originals are saved.
+"""Read collection definitions, raw documents and archive records from the MongoDB server that Tiering copies.
 
 The server may be standalone.
 """
@@ -34,7 +34,10 @@ _UNAUTHORIZED = 13
 
 
 class SourceServer(MongoServer):
-    """A client for selected databases of the source MongoDB. Even through the gateway, it triggers no recall."""
+    """A client for selected databases of the MongoDB server whose documents Tiering copies.
+
+    Even if it connects through the gateway, its reads never cause archived documents to be restored.
+    """
 
     def __init__(self, url: SecretStr, name: str, databases: Sequence[str]) -> None:
         super().__init__(url, name, connect_seconds=10)
@@ -42,7 +45,7 @@ class SourceServer(MongoServer):
         self.stubs = ServerStubs(self)
 
     def databases(self) -> list[str]:
-        """List the chosen databases."""
+        """List the databases that this client was configured to read."""
         return self.names
 
     def _read_collection_shape(self, database: str, listed: Mapping[str, Any]) -> CollectionShape | None:
@@ -72,7 +75,7 @@ class SourceServer(MongoServer):
         return (document for document in documents if ids.includes(identity_of(document)))
 
     def manifests_around(self, namespace: str, ids: IdRange) -> Iterator[Manifest]:
-        """Yield the manifest of every stub that may contain a document in the `_id` range."""
+        """Yield the document list (manifest) of each archived group that may have a document in the `_id` range."""
         if self.has_stubs(namespace):
             bounds = {"$gte": bson.ObjectId(ids.begin or "0" * 24), "$lte": bson.ObjectId(ids.end or "f" * 24)}
             other_types = [{f"summary.ids.{kind}": {"$exists": True}} for kind in ("text", "date", "integer")]
@@ -81,27 +84,30 @@ class SourceServer(MongoServer):
             yield from self.stubs.manifests(namespace, {"$or": [{"summary.ids.objectId": bounds}, *other_types]})
 
     def find_later_id(self, namespace: str, after: str, count: int) -> str:
-        """Return the ObjectId that is `count` documents after another; empty if there are fewer."""
+        """Return the ObjectId that comes `count` documents after the ID `after`, or "" if there are fewer documents."""
         with map_errors("read", namespace):
             query = {"_id": {"$gt": bson.ObjectId(after or "0" * 24)}}
             document = self.collection(namespace).find_one(query, ["_id"], sort=[("_id", 1)], skip=count - 1)
         return str(document["_id"]) if document else ""
 
     def has_stubs(self, namespace: str) -> bool:
-        """Return whether a collection has stubs that the login may read."""
+        """Return whether a collection has records of archived documents that this MongoDB user may read."""
         with suppress(AccessDenied), map_errors("read", STUBS):
             return self.collection(STUBS).count_documents({"ns": namespace}, limit=1) > 0
         return False
 
     def count_trimmed(self, namespace: str) -> int:
-        """Count the trimmed documents."""
+        """Count the documents that the gateway has moved out of this collection."""
         if not self.has_stubs(namespace):
             return 0
         query = {"ns": namespace, "state": {"$in": ["trimming", "trimmed"]}}
         return sum(stub["count"] for stub in self._find_internal(STUBS, query, ["count"]))
 
     def require_stubs_readable(self) -> None:
-        """Raise PermanentError if the login may not read the stubs, so that trimmed documents would seem deleted."""
+        """Raise PermanentError if this MongoDB user may not read the gateway's records of archived documents.
+
+        Without those records, archived documents would appear to be deleted.
+        """
         if not self._may_read(STUBS):
             hint = "Grant the login the role `read` on that database, which records the documents that were moved."
             raise PermanentError("read", STUBS, "Tiering's MongoDB login is not authorized", hint)
@@ -116,13 +122,13 @@ class SourceServer(MongoServer):
         return False, set()
 
     def record_restore(self, uuids: Iterable[str] | None) -> None:
-        """Record the start of a restore, or with `uuids` its end."""
+        """Record on the server that a restore has started or, if `uuids` is given, that it has finished."""
         with map_errors("write", RESTORES):
             record = {"uuids": None if uuids is None else sorted(uuids)}
             self.collection(RESTORES).replace_one({"_id": "restore"}, record, upsert=True)
 
     def _find_internal(self, namespace: str, query: Mapping[str, Any], fields: list[str]) -> Iterator[dict[str, Any]]:
-        """Read one of Tiering's collections. A login that is confined to the application's databases finds nothing."""
+        """Query one of Tiering's own MongoDB collections. Nothing is yielded if this user may not read it."""
         if self._may_read(namespace):
             with map_errors("read", namespace):
                 # `_id` never changes. In another index, a concurrent update could move a stub past the cursor.

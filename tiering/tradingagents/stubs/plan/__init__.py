@@ -1,1 +1,1 @@
-"""Stub logic without I/O: encode the lists of trimmed documents, and detect stubs that no longer match."""
+"""Encode the lists of documents moved out of MongoDB, and detect when those lists are wrong. There is no I/O."""

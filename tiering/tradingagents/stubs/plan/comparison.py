@@ -1,7 +1,7 @@
-"""Detect that a MongoDB collection or its stubs were lost, or that one was restored without the other.
+"""Detect that a MongoDB collection and the records of its archived documents no longer belong together.
 
-Stubs, in the gateway's database, describe the documents moved out of the collection. They are compared with markers,
-their counterparts in the application's database.
+This happens if one of them is lost, or is restored without the other. The records in the gateway's database (stubs) are
+compared with their counterparts in the application's database (markers).
 """
 
 from __future__ import annotations
@@ -21,14 +21,17 @@ TRIMMED = "trimmed"
 RECALLED = "recalled"
 WRITING_MARKERS = "markers"
 WRITING_STUBS = "stubs"
-"""The two phases of a rebuild."""
+"""The second phase of `tiering gateway rebuild`, which recreates the gateway's records of archived documents.
+
+The first phase, `WRITING_MARKERS`, recreates their counterparts in the application's database.
+"""
 REBUILD_HINT = "Run `tiering gateway rebuild`; see docs/tradingagents/gateway.md#after-a-restore."
 
 Document = Mapping[str, Any]
 
 
 class CollectionUuids(NamedTuple):
-    """The UUIDs of the collections that hold the documents, their markers and the stubs.
+    """The UUIDs of an application's collection and of the two collections that record its archived documents.
 
     A UUID is empty if its collection does not exist. Restoring a collection from a dump gives it a new UUID.
     """
@@ -39,11 +42,11 @@ class CollectionUuids(NamedTuple):
 
 
 class RecordedIdentity(NamedTuple):
-    """The UUIDs that the ledger has recorded for a trimmed collection.
+    """The collection UUIDs that Tiering's metadata database has recorded for a collection with archived documents.
 
     Attributes:
-        stubs: the last known UUID of the stubs' collection.
-        complete: the UUID of a copy of the collection that has all its documents, and so needs no stubs.
+        stubs: The last known UUID of the gateway's collection `stubs`, which describes the archived documents.
+        complete: The UUID of a copy of the collection that has all its documents, and so needs no such records.
     """
 
     stubs: str
@@ -52,12 +55,14 @@ class RecordedIdentity(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CollectionEvidence:
-    """A collection's UUIDs, header, stubs and markers, as read from the server.
+    """Everything read from MongoDB to check that a collection matches the records of its archived documents.
+
+    The records are the stubs in the gateway's database, and the markers and a header in the application's database.
 
     Attributes:
-        uuids: the current UUIDs.
-        bound: the UUIDs in the header, from when documents, markers and stubs last matched. None without a header.
-        rebuilding: the phase of an unfinished rebuild.
+        uuids: The current UUIDs of the collections that hold the documents, the markers and the stubs.
+        bound: The UUIDs that the header recorded when all three last matched, or None if there is no header.
+        rebuilding: The phase of an unfinished rebuild, or an empty string.
     """
 
     uuids: CollectionUuids
@@ -68,33 +73,36 @@ class CollectionEvidence:
 
     @property
     def trimmed(self) -> list[Document]:
-        """The stubs whose documents are absent."""
+        """The records (stubs) of the groups of documents that are currently absent from MongoDB."""
         return [stub for stub in self.stubs if stub["state"] == TRIMMED and "recalled_at" not in stub]
 
     @property
     def is_replaced(self) -> bool:
-        """Whether the collection was dropped or restored since its UUID was recorded in the header."""
+        """Whether the collection was dropped or restored since the gateway last recorded its UUID."""
         return self.bound is not None and self.bound.documents != self.uuids.documents
 
     @property
     def has_own_markers(self) -> bool:
-        """Whether the markers describe this copy of the collection: both were restored, or neither."""
+        """Whether the collection and its archive records (markers) were restored together, or neither was."""
         if self.bound is None or self.rebuilding == WRITING_MARKERS:
             return False
         return self.is_replaced == (self.bound.markers != self.uuids.markers)
 
     @property
     def needed_markers(self) -> list[Document]:
-        """The markers that need a stub. A restored dump may predate a recall, so its recalled markers count too."""
+        """The application database's records (markers) of the groups of documents that should be archived.
+
+        A restored dump may predate the return of some documents, so after a restore all of its markers count.
+        """
         return [marker for marker in self.markers if self.is_replaced or not marker.get("recalled")]
 
 
 @dataclass(frozen=True, slots=True)
 class StubMismatch:
-    """The reason why a collection cannot be served.
+    """The reason why a collection does not match the records of its archived documents, and so cannot be served.
 
-    `stub_ids` are the stubs that disagree with their markers. A concurrent trim or recall can cause that for a moment,
-    so the caller compares them again.
+    `stub_ids` identifies the records that disagree. Moving documents concurrently can cause that for a moment, so the
+    caller should compare those records again.
     """
 
     cause: str
@@ -102,10 +110,10 @@ class StubMismatch:
 
 
 def find_mismatch(evidence: CollectionEvidence, recorded: RecordedIdentity | None) -> StubMismatch | None:
-    """Return why a collection does not match its stubs, or None if it does.
+    """Return why a collection does not match the records of its archived documents, or None if it matches.
 
-    The stubs are compared with the markers. If there is no header, the UUIDs recorded in the stubs and in the ledger
-    are checked too.
+    The gateway's records (stubs) are compared with those in the application's database (markers). If that database has
+    no header for the collection, the UUIDs recorded in the stubs and in Tiering's metadata are checked too.
     """
     if evidence.rebuilding:
         return StubMismatch("a rebuild of the gateway's records for this collection has not finished")
@@ -158,5 +166,5 @@ def uuid_text(uuid: bytes | None) -> str:
 
 
 def mismatch_error(operation: str, namespace: str, cause: str) -> errors.PermanentError:
-    """Build the error that refuses an operation on a collection whose stubs do not match."""
+    """Build the error that rejects an operation because a collection's records of archived documents are wrong."""
     return errors.PermanentError(operation, namespace, cause, REBUILD_HINT)

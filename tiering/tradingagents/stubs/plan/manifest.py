@@ -1,7 +1,7 @@
-"""Build and serialise manifests. A manifest lists the saved originals of one stub's trimmed documents.
+"""Build and serialise manifests. A manifest lists one group of documents that were moved out of MongoDB.
 
-An original is identified by its series key, time, `_id` and the time at which it was saved. One digest covers the
-contents of all of them.
+It identifies each document's saved copy by its key, timestamp, `_id` and save time. One checksum covers the contents of
+all the documents.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from tiering.tradingagents.plan.originals import VersionReference
 
 FORMAT = 2
 MASK = "\0"
-"""The prefix of a masked value. No stored text contains this character."""
+"""The prefix that marks a value as hashed or removed for privacy. No stored text contains this character."""
 MICROSECOND = timedelta(microseconds=1)
 _DIGEST_MODULUS = 1 << 128
 _OBJECT_ID = re.compile("[0-9a-f]{24}")
 
 
 class StubMember(NamedTuple):
-    """One trimmed document.
+    """The entry for one document in a list of documents that were moved out of MongoDB.
 
     Attributes:
-        saved: the `saved_at` of its row, in microseconds.
-        version: its hash, which the stubs of 0.3.0 have instead of `saved`.
+        saved: When the document's copy was saved, in microseconds since 1970.
+        version: The document's hash, which release 0.3.0 stored instead of `saved`.
     """
 
     key: str
@@ -46,14 +46,17 @@ class StubMember(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The documents of a stub. `digest` is the sum of their hashes, so removing a document only subtracts its hash."""
+    """A list of documents that were moved out of MongoDB together, with a checksum of their contents.
+
+    `digest` is the sum of the documents' hashes, so removing a document only subtracts its hash.
+    """
 
     members: Sequence[StubMember]
     digest: int
 
     @property
     def name(self) -> str:
-        """The digest as text."""
+        """The name of this list of documents, which is its checksum in hexadecimal."""
         return f"{self.digest:032x}"
 
     def without(self, refs: Sequence[VersionReference]) -> Manifest:
@@ -63,7 +66,10 @@ class Manifest:
         return Manifest(members, (self.digest - digest_versions(refs)) % _DIGEST_MODULUS)
 
     def masked(self) -> Manifest:
-        """Return a copy for the ledger, with the keys, ids and subjects that could identify a person masked."""
+        """Return a copy in which the keys, `_id`s and user IDs that could identify a person are hashed or removed.
+
+        This copy is what Tiering's metadata database stores.
+        """
         members = [
             member._replace(
                 key=mask_key(member.key),
@@ -76,12 +82,15 @@ class Manifest:
 
 
 def digest_versions(refs: Iterable[VersionReference]) -> int:
-    """Return the digest of some versions, in any order."""
+    """Return the sum of the given document versions' hashes, a checksum that does not depend on their order."""
     return sum(int(ref.version, 16) for ref in refs) % _DIGEST_MODULUS
 
 
 def build_manifest(refs: Sequence[VersionReference], saved: Mapping[VersionReference, int]) -> Manifest:
-    """Build a manifest that identifies each version by its time in `saved` or, if it has none, by its hash."""
+    """Build the list (manifest) of a group of archived documents from references to their saved copies.
+
+    Each copy is identified by its save time in `saved` or, if it has none, by its hash.
+    """
     members = [
         StubMember(ref.key, ref.at, ref.id, ref.subject, saved.get(ref, 0), "" if ref in saved else ref.version)
         for ref in refs
@@ -90,17 +99,20 @@ def build_manifest(refs: Sequence[VersionReference], saved: Mapping[VersionRefer
 
 
 def mask_key(key: str) -> str:
-    """Hash a series key. The hash only narrows a search, so collisions are harmless."""
+    """Hash a document's grouping key, such as a stock code, so that it can be stored without identifying anyone.
+
+    The hash only narrows a search, so collisions are harmless.
+    """
     return MASK + hashlib.blake2b(key.encode(), digest_size=2).hexdigest()
 
 
 def mask_id(identity: str) -> str:
-    """Hash an `_id`."""
+    """Hash a document's `_id`, so that it can be stored without identifying a person."""
     return MASK + hashlib.blake2b(identity.encode(), digest_size=8).hexdigest()
 
 
 def pack_manifest(manifest: Manifest) -> bytes:
-    """Serialise a manifest as a format byte, the 16-byte digest, and its members as compressed JSON columns.
+    """Serialise a list of archived documents as a format byte, a 16-byte checksum and compressed JSON columns.
 
     Times and ObjectIds are delta-encoded, because their differences repeat and so compress well.
     """
@@ -118,7 +130,7 @@ def pack_manifest(manifest: Manifest) -> bytes:
 
 
 def unpack_manifest(packed: bytes) -> Manifest:
-    """Reverse `pack_manifest`. Raises CorruptCopy."""
+    """Deserialise a list of archived documents from `pack_manifest`, or raise CorruptCopy if it is unreadable."""
     try:
         if packed[0] != FORMAT:
             raise ValueError(f"the format number {packed[0]} is unknown")
@@ -137,7 +149,10 @@ def unpack_manifest(packed: bytes) -> Manifest:
 
 
 def pack_refs(refs: Iterable[VersionReference]) -> bytes:
-    """Serialise the full references that a stub keeps until its trim ends. Stubs of 0.3.0 have no manifest."""
+    """Serialise references to saved documents as compressed JSON.
+
+    The gateway keeps these references while it deletes the documents. Release 0.3.0 kept them instead of a manifest.
+    """
     columns = zip(*((ref.key, ref.at.isoformat(), *ref[2:]) for ref in refs), strict=True)
     return zlib.compress(json.dumps(list(columns)).encode(), 1)
 
@@ -149,7 +164,10 @@ def unpack_refs(packed: bytes) -> list[VersionReference]:
 
 
 def manifest_of(stub: Mapping[str, bytes]) -> Manifest:
-    """Return the manifest of a stub of any release, given with its fields `manifest` and `refs`."""
+    """Return the list of archived documents from a gateway record (a stub) that any Tiering release has written.
+
+    The record must have been read with its fields `manifest` and `refs`.
+    """
     return unpack_manifest(stub["manifest"]) if "manifest" in stub else build_manifest(unpack_refs(stub["refs"]), {})
 
 

@@ -1,1 +1,1 @@
-"""Stubs and markers on the application's server, and their record in the ledger."""
+"""Read and write the records of archived documents, both in MongoDB and in Tiering's metadata database."""

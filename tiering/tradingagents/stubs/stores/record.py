@@ -1,4 +1,4 @@
-"""Read and write the ledger's copy of the gateway's stubs, as `Manifest` and `RecordedIdentity` objects."""
+"""Read and write the metadata database's copy of the gateway's records of documents moved out of MongoDB."""
 
 from __future__ import annotations
 
@@ -11,20 +11,23 @@ from tiering.tradingagents.stubs.plan.manifest import Manifest, pack_manifest, u
 
 
 class StubRecord(StubTables):
-    """The stubs that one ledger has recorded. The record is empty if the ledger is not installed."""
+    """The metadata database's record of which documents the gateway has moved out of MongoDB.
+
+    The record is empty if Tiering's metadata tables are not installed.
+    """
 
     def identities(self) -> dict[str, RecordedIdentity]:
-        """Return the recorded UUIDs of each collection that is being trimmed, by namespace."""
+        """Map each collection with archived documents to the collection UUIDs that were recorded for it."""
         rows = self.identity_rows()
         return {namespace: RecordedIdentity(stubs, complete) for namespace, stubs, complete in rows if stubs}
 
     def add(self, namespace: str, manifests: Iterable[tuple[Manifest, datetime]]) -> None:
-        """Record that stubs exist, each with the time of its creation."""
+        """Record groups of archived documents, given as (document list, creation time) pairs, without personal data."""
         # The record outlives erasures, so it must contain no text that could name a person.
         rows = {manifest.name: (at, pack_manifest(manifest.masked())) for manifest, at in manifests}
         self.add_packed(namespace, rows)
 
     def manifests(self, namespace: str, names: Sequence[str]) -> Iterator[Manifest]:
-        """Yield the masked manifests with these names, in their order."""
+        """Yield the named lists of archived documents, in the order of `names`. Personal data in them is hashed."""
         for packed in self.packed_manifests(namespace, names):
             yield unpack_manifest(packed)

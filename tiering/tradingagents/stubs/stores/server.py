@@ -1,11 +1,12 @@
-"""Read the stubs on the application's server, and read and write their markers.
+"""Read and write the records of archived documents on the application's MongoDB server.
 
-The collection `tiering_trimmed` of a database has two kinds of documents:
+The gateway's database has one *stub* for each group of archived documents. In the application's database, the
+collection `tiering_trimmed` has two kinds of documents:
 
-- One *marker* per stub: `{_id, collection, count, manifest}`, with the stub's `_id` and the name of its manifest. It is
-  written before the trim deletes any document, and removed after the recall.
-- One *header* per trimmed collection: `{_id, uuids, token, rebuilding}`, with the collection's name as its `_id`. It
-  *binds* the collection to its markers and stubs by recording the UUIDs of all three collections.
+- One *marker* per stub: `{_id, collection, count, manifest}`, with the stub's `_id` and the name of its document list.
+  It is written before any document is deleted, and removed after the documents are copied back.
+- One *header* per collection with archived documents: `{_id, uuids, token, rebuilding}`, with the collection's name as
+  its `_id`. It *binds* the collection to its markers and stubs by recording all three collections' UUIDs.
 """
 
 from __future__ import annotations
@@ -40,27 +41,27 @@ from tiering.tradingagents.stubs.plan.manifest import Manifest, manifest_of
 
 STUBS = f"{STATE_DATABASE}.stubs"
 ABSENT = {"state": {"$nin": [PROPOSED, RECALLED]}}
-"""A filter for the stubs whose documents may have been deleted from their collection."""
+"""A MongoDB filter for the archive records (stubs) whose documents may have been deleted from their collection."""
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True)
 
 
 class HasClient(Protocol):
-    """Any adapter of a MongoDB server."""
+    """Any object that exposes a PyMongo client as its attribute `client`."""
 
     @property
     def client(self) -> MongoClient[dict[str, Any]]:
-        """The driver's client."""
+        """The PyMongo client."""
 
 
 @contextmanager
 def open_stubs(url: SecretStr) -> Iterator[ServerStubs]:
-    """Open the stubs of a server."""
+    """Connect to a MongoDB server, and yield an object for accessing its records of archived documents."""
     with closing(MongoServer(url)) as server:
         yield ServerStubs(server)
 
 
 def count_trimmed(server: MongoServer) -> Counter[str]:
-    """Count the trimmed documents by database."""
+    """Count the documents that the gateway has moved out of this MongoDB server, per database."""
     pipeline: list[dict[str, Any]] = [
         {"$match": {"state": TRIMMED}},
         {"$group": {"_id": "$ns", "count": {"$sum": "$count"}}},
@@ -73,23 +74,27 @@ def count_trimmed(server: MongoServer) -> Counter[str]:
 
 
 def new_stub_id() -> ObjectId:
-    """Return a new `_id` for a stub. ObjectIds sort by their creation time, to the second."""
+    """Return a new ObjectId for a record of archived documents. ObjectIds sort by creation time, to the second."""
     return ObjectId()
 
 
 def marker_of(stub_id: ObjectId, manifest: Manifest) -> Document:
-    """Return a marker for `put_markers`."""
+    """Build the small document (a marker) that records a group of archived documents in the application's database."""
     return {"_id": stub_id, "count": len(manifest.members), "manifest": manifest.name}
 
 
 class ServerStubs:
-    """The stubs and markers of one server. Thread-safe. The methods' argument `only` is a MongoDB filter."""
+    """Accesses one MongoDB server's records of archived documents. It is thread-safe.
+
+    The records are the stubs in the gateway's database, and the markers in the application's databases. The methods'
+    argument `only` is a MongoDB filter.
+    """
 
     def __init__(self, server: HasClient) -> None:
         self._server = server
 
     def namespaces(self, databases: Sequence[str] | None = None) -> set[str]:
-        """List the collections that have stubs or a header, in these databases or in all that the login may read."""
+        """List the collections with records of archived documents, in `databases` or in all readable databases."""
         if databases is None:
             with map_errors("list the databases beside", STUBS):
                 names = set(self._server.client.list_database_names()) - {"admin", "config", "local", STATE_DATABASE}
@@ -104,17 +109,17 @@ class ServerStubs:
         return namespaces
 
     def find(self, namespace: str, only: Document, *fields: str) -> Iterator[dict[str, Any]]:
-        """Yield the stubs that match a filter, in the order of `_id`."""
+        """Yield a collection's records of archived documents (stubs) that match the filter `only`, in `_id` order."""
         with self._open("read", STUBS) as stubs:
             # `_id` never changes. In another index, a concurrent update could move a stub past the cursor.
             yield from stubs.find({"ns": namespace, **only}, ["_id", *fields], batch_size=500).hint("_id_")
 
     def manifests(self, namespace: str, only: Document | None = None) -> Iterator[Manifest]:
-        """Yield the manifests of the stubs that match a filter, and whose documents are trimmed or about to be."""
+        """Yield the document list of each matching group that has been moved out of MongoDB, or is about to be."""
         return map(manifest_of, self.find(namespace, {"state": {"$ne": RECALLED}, **(only or {})}, "manifest", "refs"))
 
     def evidence(self, namespace: str) -> CollectionEvidence:
-        """Read a collection's stubs, markers, header and UUIDs. The reads are not one snapshot."""
+        """Read a collection's UUIDs and all records of its archived documents. The reads are not one snapshot."""
         database, name = split_namespace(namespace)
         stubs = list(self.find(namespace, {}, "state", "count", "origin", "recalled_at"))
         with self._open("read", f"{database}.{MARKERS}") as collection:
@@ -124,7 +129,7 @@ class ServerStubs:
         return CollectionEvidence(self.uuids(namespace), bound, header.get("rebuilding", ""), stubs, markers)
 
     def uuids(self, namespace: str) -> CollectionUuids:
-        """Read the current UUIDs of a collection, of its markers' collection and of the stubs' collection."""
+        """Read the UUIDs of a collection and of the two collections that record its archived documents."""
         database, name = split_namespace(namespace)
         return CollectionUuids(*self.read_uuids(database, [name, MARKERS]), *self.read_uuids(STATE_DATABASE, ["stubs"]))
 
@@ -136,24 +141,27 @@ class ServerStubs:
         return [uuid_text(uuids.get(name)) for name in names]
 
     def headers(self, database: str) -> list[dict[str, Any]]:
-        """Read the headers of a database's collections."""
+        """Read the header documents in which the gateway records the UUIDs of a database's archived collections."""
         with self._open("read", f"{database}.{MARKERS}") as markers:
             # MongoDB compares only values of the same type, so this matches string `_id`s and skips the markers.
             return list(markers.find({"_id": {"$gte": ""}}))
 
     def count(self, namespace: str) -> int:
-        """Estimate the number of documents in `namespace`, which is `STUBS` or a database's collection of markers."""
+        """Estimate the number of documents in one of the gateway's bookkeeping collections, from MongoDB's metadata."""
         with self._open("count", namespace) as collection:
             return collection.estimated_document_count()
 
     def is_bound(self, namespace: str) -> bool:
-        """Return whether the header has the current UUIDs, and no rebuild is unfinished."""
+        """Return whether the gateway has recorded a collection's current UUIDs, and no rebuild is pending."""
         database, name = split_namespace(namespace)
         with self._open("read", f"{database}.{MARKERS}") as markers:
             return bool(markers.find_one({"_id": name, "uuids": list(self.uuids(namespace)), "rebuilding": ""}))
 
     def bind(self, namespace: str, rebuilding: str = "") -> None:
-        """Write the current UUIDs to a collection's header. `rebuilding` is the phase of a rebuild in progress."""
+        """Record the current UUIDs of a collection and of its archive records, so that a later restore is detected.
+
+        `rebuilding` is the phase of a rebuild in progress, if any.
+        """
         database, name = split_namespace(namespace)
         with self._open("write", f"{database}.{MARKERS}") as markers:
             markers.create_index("_id")  # creates the collection, whose UUID is needed
@@ -163,7 +171,10 @@ class ServerStubs:
             markers.replace_one({"_id": name}, header, upsert=True)
 
     def unbind(self, namespace: str) -> None:
-        """Remove the markers and header of a fully recalled collection, and drop `tiering_trimmed` if it is empty."""
+        """Remove a collection's archive records from the application's database, once all its documents are back.
+
+        The collection `tiering_trimmed`, which holds those records, is dropped if it is then empty.
+        """
         database, name = split_namespace(namespace)
         self.remove_markers(namespace, {})
         with self._open("write", f"{database}.{MARKERS}") as markers:
@@ -172,20 +183,23 @@ class ServerStubs:
                 markers.drop()
 
     def put_markers(self, namespace: str, new_markers: Iterable[Document]) -> int:
-        """Insert or replace markers, and count the inserted ones."""
+        """Write records of archived documents (markers) to the application's database, and return how many are new."""
         database, name = split_namespace(namespace)
         writes = [ReplaceOne({"_id": new["_id"]}, {**new, "collection": name}, upsert=True) for new in new_markers]
         with self._open("write", f"{database}.{MARKERS}") as markers:
             return markers.bulk_write(writes).upserted_count if writes else 0
 
     def set_recalled(self, namespace: str, only: Document, is_recalled: bool) -> None:
-        """Set or clear the markers' `recalled` flag. During a dump, a recall flags markers instead of removing them."""
+        """Set or clear the flag on archive records (markers) that says that their documents are back in MongoDB.
+
+        While a dump is running, markers are flagged in this way instead of being removed.
+        """
         database, name = split_namespace(namespace)
         with self._open("write", f"{database}.{MARKERS}") as markers:
             markers.update_many({"collection": name, **only}, {"$set": {"recalled": is_recalled}})
 
     def remove_markers(self, namespace: str, only: Document) -> int:
-        """Remove a collection's markers that match a filter, and count them."""
+        """Delete a collection's matching archive records (markers), and return how many were deleted."""
         database, name = split_namespace(namespace)
         with self._open("write", f"{database}.{MARKERS}") as markers:
             return markers.delete_many({"collection": name, **only}).deleted_count
