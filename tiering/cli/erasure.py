@@ -51,7 +51,7 @@ ScanRate = Annotated[
 
 @dataclass(frozen=True)
 class _PersonReport:
-    """The output for one person: a JSON document, and either tables or a text."""
+    """What `tiering erase` prints for one person: a document for `--json`, and otherwise tables or plain text."""
 
     document: Any
     exit_code: int

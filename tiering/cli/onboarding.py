@@ -1,4 +1,7 @@
-"""Commands that bring rows back: `untier` and `withheld`."""
+"""The commands `tiering untier`, which moves rows back to the application's table, and `tiering withheld`.
+
+`tiering withheld` lists and fixes the rows that the table rejected when they were moved back.
+"""
 
 from __future__ import annotations
 

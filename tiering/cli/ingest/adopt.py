@@ -1,4 +1,4 @@
-"""`tiering adopt`: migrate the database of TradingAgents-CN."""
+"""The `tiering adopt` commands, which migrate the MongoDB data of the application TradingAgents-CN into Tiering."""
 
 from __future__ import annotations
 
@@ -351,7 +351,7 @@ def _copy_or_verify(
 
 
 def past_retention_after_copy(stores: Stores, results: list[ComparisonResult]) -> list[PastRetention]:
-    """List the rows past their retention in the datasets that were copied into."""
+    """List the rows that are older than their retention period, in the datasets that a copy has just filled."""
     from tiering.lifecycle import find_past_retention
 
     names = {compared.dataset for compared in results}
@@ -371,13 +371,13 @@ def _coverage_table(coverage: list[CollectionCoverage]) -> output.Table:
 
 
 def datasets_table(results: list[ComparisonResult]) -> output.Table:
-    """Tabulate the expected, written, missing and different rows of each dataset."""
+    """Build an output table with each dataset's numbers of expected, written, missing and different rows."""
     rows = [(result.dataset, result.expected, result.written, result.missing, result.different) for result in results]
     return output.Table("datasets", ["dataset", "expected", "written now", "missing", "different"], rows)
 
 
 def invalid_documents_table(counts: list[ConversionCounts]) -> output.Table:
-    """Tabulate the invalid documents and how they were handled."""
+    """Build an output table of the invalid TradingAgents-CN documents, and of how each kind was handled."""
     rows = [(count.collection, text, number, "repaired") for count in counts for text, number in count.mended.items()]
     rows += [(count.collection, "duplicate", count.twice, "kept once") for count in counts if count.twice]
     rows += [(count.collection, "of an erased person", count.erased, "not copied") for count in counts if count.erased]
