@@ -176,7 +176,11 @@ class Backup:
 
     @property
     def sort_key(self) -> tuple[str, datetime, str]:
-        """A key that sorts backups oldest first. IDs have only whole seconds, so the exact start breaks ties."""
+        """A key that sorts backups oldest first.
+
+        The time in a backup's ID has only whole seconds, so the exact start time decides between backups of the same
+        second.
+        """
         return self.backup_id.partition("-")[0], self.began_at, self.backup_id
 
     @property
@@ -189,7 +193,10 @@ class Backup:
 
     @property
     def is_pgbackrest(self) -> bool:
-        """Whether the backup's data is in a pgBackRest repository. If so, it has no `objects` or `incarnation`."""
+        """Whether the backup's data is in a pgBackRest repository.
+
+        The attributes `objects` and `incarnation` are empty for such a backup.
+        """
         return self.backup_id.endswith(PGBACKREST_SUFFIX)
 
     @property
@@ -254,7 +261,10 @@ class CatalogueEntry:
 
     @property
     def is_recoverable(self) -> bool:
-        """Whether reports count this backup as usable. A restore may try any backup whose `state` is not FAILED."""
+        """Whether reports count this backup as usable: it is neither reported as failed nor marked as suspect.
+
+        A restore is less strict, and may try any backup whose `state` is not FAILED.
+        """
         return self.reported_state is not BackupState.FAILED and not self.suspected_from
 
     @property
@@ -301,11 +311,11 @@ class SourceSizes:
 
 @dataclass(frozen=True, slots=True)
 class LogRange:
-    """An archived range of WAL or oplog: every change with `begins <= position < ends`.
+    """An archived range of WAL or oplog, which contains every change with `begins <= position < ends`.
 
     Attributes:
-        timeline: PostgreSQL's timeline; 0 for other stores.
-        stored_at: when it was stored, by the object store's clock.
+        timeline: The PostgreSQL timeline of the WAL, or 0 for other kinds of database.
+        stored_at: The time at which the range was archived, according to the object store's clock.
     """
 
     store: StoreName

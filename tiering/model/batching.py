@@ -1,4 +1,7 @@
-"""Split a stream of items into lists of limited length or size, so that no statement or buffer grows with the data."""
+"""Split a stream of items into batches with a limited number of items or a limited total size.
+
+Batching keeps SQL statements and buffers small, however much data is processed.
+"""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class ColdRows(StrEnum):
-    """Whether the view `live.<dataset>` omits, fails on or reads rows that are stored outside its database."""
+    """What the SQL view `live.<dataset>` does about rows stored outside its database: omit them, fail, or read them."""
 
     OMIT = "omit"
     ERROR = "error"

@@ -1,4 +1,8 @@
-"""Messages about MongoDB documents that have the same `_id` as a moved document, and would overwrite its data."""
+"""Error and warning texts for conflicts between new and already moved MongoDB documents.
+
+A conflict arises when the application writes a document with the same `_id` as a document that Tiering has moved to
+another tier. Moving the new document would overwrite the data of the earlier document.
+"""
 
 from __future__ import annotations
 

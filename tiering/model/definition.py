@@ -1,4 +1,7 @@
-"""A dataset's definition: the policy settings needed to interpret its moved rows, such as the key."""
+"""Data classes for a dataset's definition: the policy settings that are needed to interpret its moved rows.
+
+Examples of such settings are the key columns and the time column.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Parse and format strings that say where MongoDB documents are stored: `hot|warm:collection[@begin/end]`.
+"""Parse and format the strings that say where a set of MongoDB documents is stored.
 
-The records of old copies and of erasures use this format. Some SQL statements in stores/ledger also parse it.
+The format is `hot|warm:collection[@begin/end]`: the tier, the collection's name and an optional time range. Tiering
+uses these strings in its records of old copies kept for undo, and in its records of erased personal data. Some SQL
+statements in stores/ledger also parse this format.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Redis Cluster hash slots.
+"""Compute the hash slot of a Redis key. The slot determines which node of a Redis Cluster stores the key.
 
 Source: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/#key-distribution-model
 """

@@ -1,6 +1,6 @@
-"""The kinds of incident that a disaster recovery test can simulate.
+"""Enums for the kinds of incident that a disaster recovery test can simulate.
 
-They are not in recovery.py, because that module imports pydantic and therefore loads slowly.
+These enums are kept apart from the related classes in recovery.py, which loads slowly because it imports pydantic.
 """
 
 from __future__ import annotations

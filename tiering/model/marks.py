@@ -1,8 +1,8 @@
 """Data classes for detecting that one database or bucket was restored to a different time than the others.
 
 Tiering writes the same increasing counter (a *high-water mark*) to its metadata database and to every other database
-and bucket. If the counters disagree (a *divergence*), one of them was restored. `lifecycle/plan/marks.py` compares
-them.
+and bucket. If the counters disagree (a *divergence*), one of these systems has been restored. `lifecycle/plan/marks.py`
+compares the counters.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Data classes for detecting that an application's migration changed a table, and for converting moved rows to
-match.
+"""Data classes for handling an application's migration of a table whose older rows Tiering has already moved.
+
+The classes are used to detect that the migration changed the table, and to convert the moved rows to match.
 """
 
 from __future__ import annotations
@@ -60,9 +61,11 @@ class ValueChange:
 
 @dataclass(frozen=True, slots=True)
 class ColumnFacts:
-    """What PostgreSQL's catalog says about a column of the hot table.
+    """A column of the application's table, as PostgreSQL's system catalog describes it.
 
-    Any ALTER of the column changes `version`. `has_default` is also true for an identity column.
+    Attributes:
+        version: A value that changes whenever the column is altered.
+        has_default: Whether the column has a default value or is an identity column.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""The header of a page in a Parquet file."""
+"""A data class that describes the header of one page in a Parquet file."""
 
 from __future__ import annotations
 

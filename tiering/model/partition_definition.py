@@ -1,4 +1,7 @@
-"""A record of how a partition differs from its parent table, so that `tiering untier` can recreate it."""
+"""Data classes that record how a PostgreSQL partition's definition differs from that of its parent table.
+
+`tiering untier` needs this record to recreate the partition when it moves rows back into the application's table.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The retention period that Tiering remembers for a dataset, in order to notice when the policy shortens it."""
+"""A data class for the retention period that Tiering last recorded for a dataset.
+
+Tiering compares this record with the policy file in order to notice when the retention period has been shortened.
+"""
 
 from __future__ import annotations
 

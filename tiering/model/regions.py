@@ -22,15 +22,15 @@ class Decide(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RegionPolicy:
-    """The `regions:` section of the policy file.
+    """The `regions:` section of the policy file, which configures replication and failover between regions.
 
     Attributes:
-        primary: the region that normally accepts writes.
-        backups: the regions with replicas, in order of preference.
-        witness: the region of the bucket that records which region is primary; never the primary itself.
-        lag: replication lag above this is reported.
-        failover: the maximum time from the decision until another region serves.
-        decide: who decides to fail over.
+        primary: The region that normally accepts writes.
+        backups: The regions that have replicas and can take over, in order of preference.
+        witness: The region of the S3 bucket that records which region is the primary. It must differ from `primary`.
+        lag: The replication lag above which a problem is reported.
+        failover: The longest time allowed from the decision to fail over until another region serves requests.
+        decide: Whether a person decides to fail over, or the failover starts automatically.
     """
 
     primary: str
@@ -121,13 +121,14 @@ class Region:
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """The status of all regions at one time.
+    """The replication status of all regions at one moment.
 
     Attributes:
-        at: when it was collected.
-        primary: the region that accepts writes; empty if none does, or more than one (split-brain).
-        regions: in the order of the policy file.
-        problems: descriptions of what needs attention.
+        at: The time at which the status was collected.
+        primary: The name of the region that accepts writes. It is empty if no region accepts writes, or if several
+            regions do (split-brain).
+        regions: The status of each region, in the order of the policy file.
+        problems: A description of each problem that needs an operator's attention.
     """
 
     at: datetime
@@ -286,10 +287,12 @@ class AbortPlan:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Counts of the changes to one table that the former primary never replicated to another region.
+    """The numbers of inserts, updates and deletes in one table that were lost in a failover.
+
+    The former primary made these changes, but never replicated them to another region.
 
     Attributes:
-        table: its qualified name; empty if it was dropped or created since.
+        table: The table's qualified name. It is empty if the table has been dropped or created since.
     """
 
     database: str

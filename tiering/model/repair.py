@@ -73,9 +73,10 @@ class RepairRequest:
 
     @property
     def inserts(self) -> bool:
-        """Whether missing rows are inserted again.
+        """Whether the repair inserts the rows that are missing from production.
 
-        By default they are not if only some columns are replaced, because the UPDATE being undone deleted no rows.
+        Missing rows are normally inserted. The exception is a repair that replaces only some columns: such a repair
+        undoes an UPDATE, which deleted no rows, so it inserts rows only if `inserts_missing` is set.
         """
         return self.inserts_missing or not (self.replaces and self.columns)
 

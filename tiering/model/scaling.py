@@ -38,12 +38,12 @@ class ScalingPolicy:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The combined utilisation of all nodes at one time.
+    """One measurement of the combined utilisation of all nodes, on which autoscaling decisions are based.
 
     Attributes:
-        at: when it was measured.
-        use: utilisation, as a fraction.
-        nodes: the number of nodes then.
+        at: The time of the measurement.
+        use: The utilisation as a fraction, such as 0.8 for 80%.
+        nodes: The number of nodes at the time of the measurement.
     """
 
     at: datetime

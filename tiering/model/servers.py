@@ -74,12 +74,12 @@ class MongoFacts:
 
 @dataclass(frozen=True, slots=True)
 class RedisFacts:
-    """The configuration of a Redis server.
+    """The version and configuration of a Redis server, as `tiering doctor` checks them.
 
     Attributes:
-        missing: commands that it lacks or does not allow us to use.
-        ending_fields: the number of Valkey hashes with per-field expiry.
-        may_replicate: whether our user's ACL allows replication.
+        missing: The commands that the server lacks, or does not allow Tiering's user to run.
+        ending_fields: The number of hashes in which individual fields have an expiry time. Only Valkey reports this.
+        may_replicate: Whether the access control list of Tiering's user allows replication.
     """
 
     version: str

@@ -53,7 +53,10 @@ class ChildEstimate:
 
 @dataclass(frozen=True, slots=True)
 class BudgetWait:
-    """The reason why a dataset's due moves are postponed. If `is_stalled`, an operator must intervene."""
+    """The reason why Tiering is postponing the moves that are due for a dataset.
+
+    If `is_stalled` is true, the moves will not resume until an operator intervenes.
+    """
 
     dataset: str
     unit_count: int

@@ -60,9 +60,11 @@ PARENT_KEY_PREFIX = "parent of "
 
 
 class TypedId(NamedTuple):
-    """A person's ID as canonical text, with the namespace (`space`) in which that text is compared.
+    """A person's ID in normalized form, used to find that person's rows when personal data is erased.
 
-    The namespace is an `IdType`, a collation or the key of a parent table.
+    Attributes:
+        space: The rules under which `text` is compared: an `IdType`, a collation or the key of a parent table.
+        text: The ID as canonical text, which is the same for all values that are equal under those rules.
     """
 
     space: str
@@ -189,9 +191,10 @@ def _parse_numeric(text: str) -> str | None:
 
 
 def _parse_bson_number(text: str) -> str | None:
-    """Parse a number only if it is spelled the way numbers are printed; otherwise return None.
+    """Parse an ID as a number, or return None unless the text is spelled exactly as that number is printed.
 
-    Strings such as `007` and `12e3` may be other people's IDs in the same field.
+    For example, `007` and `12e3` are not parsed, because these strings may be the IDs of other people in the same
+    field.
     """
     return _parse_numeric(text) if _PRINTED_NUMBER.fullmatch(text) else None
 

@@ -1,4 +1,7 @@
-"""The state that per-tenant retention keeps between runs, and the result of a run."""
+"""Data classes for per-tenant retention, which deletes the rows of some tenants earlier than those of others.
+
+The classes hold the state that is kept between runs, and the result of one run.
+"""
 
 from __future__ import annotations
 

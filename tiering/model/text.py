@@ -33,7 +33,10 @@ _MARKUP = re.compile(
 
 
 class TimeStyle(StrEnum):
-    """The formats of `format_time`. Those for IDs are part of stored names, and must not change."""
+    """The output formats that `format_time` supports.
+
+    The formats for IDs must never change, because they are used in the names of stored data.
+    """
 
     MINUTE = "%Y-%m-%d %H:%MZ"
     SECOND = "%Y-%m-%d %H:%M:%SZ"

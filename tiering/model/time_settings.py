@@ -1,4 +1,4 @@
-"""The time zone and the date style with which PostgreSQL reads SQL, and which of them apply to a user's statement."""
+"""Data classes for the time zone and date style with which PostgreSQL interprets a user's SQL statement."""
 
 from __future__ import annotations
 
@@ -45,9 +45,12 @@ TIERING_TIMES = TimeSettings("UTC", "ISO, YMD")
 
 @dataclass(frozen=True, slots=True)
 class SqlSettings:
-    """The time settings that Tiering applies to a user's SQL (`used`), and the hot database's defaults.
+    """The time zone and date style for a user's SQL, together with the database's own defaults.
 
-    The two differ in an installation that still evaluates SQL in UTC.
+    Attributes:
+        used: The settings with which Tiering evaluates the user's SQL.
+        database: The defaults of the application's database. They can differ from `used` in an installation that still
+            evaluates SQL in UTC.
     """
 
     used: TimeSettings

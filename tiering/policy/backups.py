@@ -202,10 +202,11 @@ def proven_retention(interval: timedelta, log_window: timedelta | None) -> timed
 
 
 def _check_proven_retention(interval: timedelta, retention: dict[str, timedelta], at: PolicyKey) -> None:
-    """Raise PolicyError if full backups are kept too briefly for the interval between test restores.
+    """Raise PolicyError if the retention of full backups is too short for the interval between test restores.
 
-    Two backups that passed a test restore, and one from before the PITR window, are always kept. The stated retention
-    must cover them, because erasures and the cleanup rely on it.
+    Tiering always keeps two backups that passed a test restore, and one backup from before the PITR window. The
+    configured retention must be long enough to cover these backups, because the erasure of personal data and the
+    cleanup job rely on the configured value.
     """
     kept_for = proven_retention(interval, retention.get(LOG))
     if retention[BackupKind.FULL] < kept_for:

@@ -1,17 +1,21 @@
 """Parse the data classes of the policy file: named sets of ages at which data is moved, compressed and deleted.
 
-Policy files of earlier releases have their classes at the top level and name no SQL file, and must keep working. So
-every top-level key that is not a section is a class if it has ages. If a dataset's table is missing and it has no
-`schema:`, Tiering's bundled script of the same name creates the table, provided that the script has the key's columns.
+Any top-level key that contains ages and is not a known section defines a data class. Policy files of earlier releases
+use this notation, and must keep working.
 
-Taking MongoDB out of a policy does not stop the embedded server, because its data may be the only copy.
+Those older files also name no SQL script for their tables. If a dataset has no `schema:` key and its table is missing,
+Tiering therefore creates the table with its bundled script of the same name. This happens only if the script defines
+the columns of the dataset's key.
+
+Removing MongoDB from a policy file does not stop the embedded MongoDB server, which may hold the only copy of its data.
 
 Rejected alternatives:
 
-- A section `classes:`: two notations for one thing, because the released one must stay.
-- `schema:` paths in the shipped policy: a copy in another directory would lose its tables.
-- Refusing a policy that moves nothing in the parser: an upgrade would stop the backups of whoever has one.
-- Options of `tiering up` for the servers: the policy file would no longer be the only place.
+- A section `classes:`. The top-level notation must stay, so there would be two notations for the same thing.
+- `schema:` paths in the bundled policy file. A copy of the file in another directory would not find the scripts.
+- Having the parser reject a policy that moves nothing. An upgrade would stop the backups of users with such a policy.
+- Choosing the servers with options of `tiering up`. The policy file would no longer be the only place that says which
+  servers are used.
 """
 
 from __future__ import annotations

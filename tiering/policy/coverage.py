@@ -1,4 +1,8 @@
-"""Lint checks that the policy file schedules the backups that its recovery objectives and `wait_for_backup` rely on."""
+"""Warn if the backup schedule in the policy file does not fit the rest of the file.
+
+The recovery objectives and the setting `wait_for_backup` both rely on backups being scheduled. These checks are part of
+`tiering policies lint`.
+"""
 
 from __future__ import annotations
 

@@ -1,20 +1,23 @@
 """Derive the Prefect deployments and their schedules from the policy file and the configured servers.
 
 The daily order, in UTC, is: hot to warm (01:00), compress (12:00), warm to cold (17:00), archive (19:00), expire
-(20:00), clean up (21:30), check the files on S3 (23:00). Names and slugs never change, even where a slug names a
-frequency, because Prefect recognises a paused schedule by its slug.
+(20:00), clean up (21:30), check the files on S3 (23:00). Deployment names and schedule slugs must never change, even if
+a slug names a frequency, because Prefect recognises a paused schedule by its slug.
 
-Prefect revokes a paused run's concurrency lease, and the run kills itself when it cannot renew it. Recoveries and
-failovers therefore take a lease in a bucket after their approval, and check their plan again. With a read-only recovery
-kit, a recovery warns and continues. `tiering failover` and the automatic failover guard take no lease, so they can
-resume a hung run.
+Recoveries and failovers pause for approval, so they cannot rely on Prefect's concurrency limits. Prefect revokes the
+concurrency lease of a paused run, and a run that cannot renew that lease kills itself. These flows instead take a lease
+in an S3 bucket after the approval, and then check their plan again. If a recovery has only read access to the backups,
+it warns and continues without the lease. `tiering failover` and automatic failovers do not take this lease, so that
+they can resume a failover whose flow run hangs.
 
-Temporary database servers cannot be passed between tasks, so the flow holds them, and never uses Dask.
+Temporary database servers cannot be passed between Prefect tasks. A flow that needs such servers therefore holds them
+itself, and never uses Dask.
 
 Rejected alternatives:
 
-- Suspending the run: it would plan again when it resumes, so the approver would not have seen that plan.
-- A Prefect global limit: its slots outlive a power cut.
+- Suspending the run while it waits for approval. The run would make a new plan when it resumes, which the approver has
+  not seen.
+- A Prefect global concurrency limit. Its slots would stay occupied after a power cut.
 """
 
 from __future__ import annotations
@@ -242,7 +245,10 @@ def _to_kebab_case(name: str) -> str:
 
 
 def _required_servers(datasets: Sequence[Dataset]) -> frozenset[str]:
-    """Return the optional servers that a flow cannot work without: MongoDB, if every dataset needs it."""
+    """Return the optional servers that a flow needs for these datasets.
+
+    The result contains MongoDB if every dataset needs MongoDB, and is empty otherwise.
+    """
     return frozenset({MONGODB} if all(MONGODB in rules_of(dataset).needs for dataset in datasets) else ())
 
 

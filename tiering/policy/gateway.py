@@ -1,5 +1,6 @@
-"""Parse the optional `hot_windows:` section, which says how long documents stay in MongoDB before the gateway moves
-them.
+"""Parse the optional `hot_windows:` section of the policy file.
+
+The section says how long documents stay in MongoDB before Tiering's MongoDB proxy (the gateway) moves them out.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Decide whether a table's triggers, constraints and other attached objects make moving its rows unsafe.
 
-stores/postgres/inventory.py finds the objects, and names most kinds after their system catalog. A kind that is not
-listed here blocks the move. A feature of a later PostgreSQL or of an extension is therefore refused until it is added
-to `KINDS`.
+stores/postgres/inventory.py finds the objects, and labels each with a kind, usually the name of its system catalog. An
+object whose kind is not listed in `KINDS` blocks the move. A table that uses a feature of a later PostgreSQL version or
+of an extension is therefore refused until that feature is added to `KINDS`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Find settings in the policy file that are valid but probably mistakes, for `tiering policies lint` and `tiering
-doctor`.
+"""Find settings in the policy file that are valid but are probably mistakes.
 
-The parser accepts such settings, so that a file that loaded with an earlier release still runs. To add a check, write a
-function like `_lint_movement` and list it in `CHECKS`.
+`tiering policies lint` and `tiering doctor` report these findings. The parser accepts such settings, so that a file
+that loaded with an earlier release still runs. To add a check, write a function like `_lint_movement` and list the
+function in `CHECKS`.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Represent the problems that make it unsafe to tier a table or collection, as `init`, `doctor` and `install` report
-them.
+"""Data classes for obstacles: problems that make it unsafe to move data out of a table or collection.
+
+`tiering init`, `tiering doctor` and `tiering install` report these problems.
 """
 
 from __future__ import annotations

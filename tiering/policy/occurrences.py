@@ -1,4 +1,4 @@
-"""Compute when the backups of a schedule start, and the pauses between them."""
+"""Compute the start times that a backup schedule produces, and the intervals between consecutive backups."""
 
 from __future__ import annotations
 

@@ -275,9 +275,10 @@ def _with_acknowledgements(dataset: Dataset, fields: dict[str, Any], at: PolicyK
 
 
 def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
-    """Read `replica_lag_seconds`, and append the time column to an ordinary table's key if it is missing.
+    """Return the dataset with its `replica_lag_seconds` setting, and with the time column added to its key.
 
-    Across tiers, the rows of such a table are identified by both key and time.
+    The time column is added only for an application's existing table whose key lacks that column. Across tiers, the
+    rows of such a table are identified by both key and time.
     """
     if dataset.hot not in ("postgresql", "mongodb") and "replica_lag_seconds" in fields:
         raise (at / "replica_lag_seconds").error(

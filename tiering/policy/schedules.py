@@ -1,5 +1,4 @@
-"""Parse the optional `schedules:` section of the policy file, which sets or disables the schedules of Prefect
-deployments.
+"""Parse the optional `schedules:` section of the policy file, which changes or disables Prefect schedules.
 
 deployments.py defines the deployments and their default schedules, and checks the names used in this section.
 """

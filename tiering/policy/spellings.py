@@ -1,7 +1,7 @@
-"""Error hints for policy keys that were copied from the TradingAgents-CN storage specification, which names them
-differently.
+"""Error hints for policy keys that users copy from the storage specification of TradingAgents-CN.
 
-The hints show what to write instead, so that the policy file has only one notation.
+That specification names some keys differently than Tiering does. Tiering rejects those names, so that the policy file
+has only one notation, and each hint shows what to write instead.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Parse data quality rules in the JSON format of Great Expectations ("suites"), and define the rules that all datasets
-share.
+"""Parse files of data quality rules ("suites"), and define the rules that apply to every dataset.
 
-The parser checks only the structure of a suite. Only Great Expectations knows which types and arguments exist, and
-lifecycle/checkpoints/trial.py asks it.
+A suite is in the JSON format of Great Expectations. The parser checks only the structure of a suite.
+lifecycle/checkpoints/trial.py has Great Expectations itself check that the rule types and their arguments exist.
 """
 
 from __future__ import annotations

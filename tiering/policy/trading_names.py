@@ -1,5 +1,6 @@
-"""The names of the TradingAgents-CN datasets and columns that Tiering treats specially. A policy need not have any of
-them.
+"""The names of the datasets and columns that Tiering treats specially for the application TradingAgents-CN.
+
+All of these datasets are optional in a policy file.
 """
 
 from __future__ import annotations

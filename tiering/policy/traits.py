@@ -1,5 +1,7 @@
-"""Dataset properties that the policy file cannot set. Only the built-in dataset `originals` differs from the
-defaults.
+"""Define the dataset properties that are fixed in code and cannot be set in the policy file.
+
+An example is whether small Parquet files are combined. All datasets have the default values, except the built-in
+dataset `originals`, which stores exact copies of MongoDB documents.
 """
 
 from __future__ import annotations

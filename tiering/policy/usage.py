@@ -1,5 +1,6 @@
-"""Find out which servers and files a policy file uses. Tiering does not start, schedule or monitor the other
-servers.
+"""Find out which database servers and which other files a policy file refers to.
+
+Tiering starts, monitors and schedules work for only the servers that the policy uses.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ def used_stores(text: str, file: str) -> frozenset[str]:
 
 
 def keys_by_store(text: str, file: str) -> dict[str, list[str]]:
-    """Return, for MongoDB and for Redis, the keys of the policy file that name it. An unused store is left out."""
+    """Return the keys of the policy file that refer to MongoDB, and the keys that refer to Redis, by server type.
+
+    A server type that the file does not use is omitted.
+    """
     keys: dict[str, list[str]] = {}
     for key, store in _store_mentions(read_sections(text, PolicyKey(file))):
         if isinstance(store, str) and store in OPTIONAL_STORES:

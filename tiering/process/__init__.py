@@ -1,1 +1,4 @@
-"""General helpers for any Tiering process, such as atomic file writes and polling. They import no database driver."""
+"""General helpers that any Tiering process can use, such as atomic file writes and waiting for a condition.
+
+This package imports no database driver.
+"""

@@ -1,4 +1,7 @@
-"""Defer the imports of modules that a library loads eagerly but we never use (docs/decisions/0028)."""
+"""Postpone the import of modules that a third-party library loads at once although Tiering never uses them.
+
+Design decision 28 in `docs/decisions/` has the details.
+"""
 
 from __future__ import annotations
 

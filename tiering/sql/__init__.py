@@ -1,4 +1,8 @@
-"""DDL scripts, in order: schemas (both databases), then the ledger's revisions (warm)."""
+"""The SQL scripts that create Tiering's schemas, metadata tables and functions in PostgreSQL.
+
+The script `schemas` runs first, in both the hot and the warm database. The `ledger` scripts then run in the warm
+database, in order of version, to create and upgrade Tiering's metadata tables (the ledger).
+"""
 
 from __future__ import annotations
 
