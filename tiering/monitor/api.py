@@ -1,4 +1,4 @@
-"""The monitor service: it polls every store, evaluates the alerts, sends notifications and serves the status page."""
+"""The monitor service, which polls the databases and buckets, sends alerts and serves the status page."""
 
 from __future__ import annotations
 

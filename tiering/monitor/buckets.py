@@ -14,9 +14,10 @@ from tiering.stores.ports import Bucket
 
 
 def check_capabilities(settings: Settings, stores: Stores, unreachable: Collection[str]) -> Iterator[DoctorRemark]:
-    """Test each bucket that the policy uses, except those in `unreachable`, and yield the findings.
+    """Test that each S3 bucket in use supports the operations that Tiering needs, and yield the findings.
 
-    Call this only if this database owns the buckets.
+    Buckets listed in `unreachable` are skipped. Call this only if the configured PostgreSQL database is the recorded
+    owner of the buckets.
     """
     for name, bucket in used_buckets(settings, stores).items():
         if (server := f"s3/{bucket.bucket}") in unreachable:

@@ -1,6 +1,6 @@
-"""Find out to which points in time each store can be restored, for the monitor's pages.
+"""Find the points in time to which each backed-up system can be restored, for the monitor's web pages.
 
-Only the backup location is read, so this works even while a database is down.
+Only the backup repository is read, so this works even while a database is down.
 """
 
 from __future__ import annotations

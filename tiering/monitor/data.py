@@ -82,9 +82,10 @@ def _newest_bar(hot_tier: HotTier, newest: NewestRow | None, now: datetime) -> N
 
 
 def _bar_age_seconds(hot_tier: HotTier, newest: NewestRow, now: datetime) -> float:
-    """Return the age of a daily price bar, counted from the end of its day because it is dated at the start.
+    """Return the age of the newest daily price bar in seconds.
 
-    If an estimated age would trigger the alert, the newest bar is looked up exactly.
+    A daily bar is dated at the start of its day, so the age is counted from the end of that day. If the bar's time is
+    only an estimate and its age would trigger the alert, the newest bar is looked up exactly.
     """
     seconds = _row_age_seconds(min(newest.at + timedelta(days=1), now), trading_names.PLATFORM_MARKET, now)
     is_estimate = newest.insert_count is not None

@@ -203,7 +203,10 @@ def _check_mongo_server(settings: Settings, server: str, url: SecretStr) -> Iter
 
 
 def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
-    """Check the server of TradingAgents-CN, which has PITR only if its oplog can be archived."""
+    """Check the version of TradingAgents-CN's MongoDB server, and whether the server can be backed up.
+
+    Point-in-time recovery is reported as possible only if the server's oplog can be archived.
+    """
     facts = mongo_facts(url, server)
     yield check_mongo_version(server, facts)
     if facts.time_series:

@@ -1,4 +1,4 @@
-"""Read every metric once, for `tiering health`."""
+"""Implement `tiering health`, which reads every metric once and compares it with the alert thresholds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Inspect the hot tier of a table, a collection or files. Read-only."""
+"""Inspect the data that is still in a dataset's hot tier, for example to find the time of the newest row.
+
+The dataset may be a PostgreSQL table, a MongoDB collection or a set of files. Nothing is written.
+"""
 
 from __future__ import annotations
 
@@ -45,9 +48,10 @@ class HotTier(ABC):
         """List the dataset's time ranges that have data in the hot tier, and return the newest row's time too."""
 
     def newest_row(self, *, scan_until: datetime | None = None) -> NewestRow | None:
-        """Return the time of the newest row, or None. For a large table, the result may be an estimate.
+        """Return the time of the dataset's newest row, or None if there is no row.
 
-        With `scan_until`, a table with timestamps is searched for its newest row up to that time.
+        For a large table, the result may be an estimate. If `scan_until` is given, a table with timestamps is instead
+        searched for its newest row up to that time.
         """
         return None
 
@@ -114,9 +118,10 @@ def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
 
 
 def measure_child_table(stores: Stores, child: Dataset) -> UnitTotal:
-    """Estimate the rows and bytes that are still in a child dataset's own table.
+    """Estimate the number and size of the rows that are still in a child dataset's own table.
 
-    `HotTier.survey` omits these rows: it counts only child rows whose parent row has left the parent table.
+    `HotTier.survey` does not count these rows. It counts only the child rows whose parent row has already been moved
+    out of the parent table.
     """
     with stores.hot.transaction("measure", child.name, read_only=True) as connection:
         tables = lifecycle.list_leaf_tables(connection, child.table)

@@ -1,4 +1,7 @@
-"""Check from another process that the monitor is still polling: it cannot report its own failure."""
+"""Check that the monitor service is still polling.
+
+The check runs in another process, because a monitor that has stopped cannot report its own failure.
+"""
 
 from __future__ import annotations
 

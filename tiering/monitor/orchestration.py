@@ -1,4 +1,4 @@
-"""The checks of `doctor` and `deploy` on the Prefect server: login, version, workers and Secret blocks."""
+"""Check the Prefect server's login, version, workers and Secret blocks, for `tiering doctor` and `tiering deploy`."""
 
 from __future__ import annotations
 

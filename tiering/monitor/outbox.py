@@ -1,4 +1,8 @@
-"""Keep each notification until every channel has accepted it, also across a restart of the monitor."""
+"""A persistent queue for the monitor's alert notifications.
+
+Each notification stays in the queue until every channel, such as email or Slack, has accepted it. The queue survives a
+restart of the monitor.
+"""
 
 from __future__ import annotations
 
@@ -46,12 +50,12 @@ class PendingMessage:
 class Outbox:
     """A persistent queue of notifications, which delivers each channel's messages in order.
 
-    Channels are retried separately, so one channel's failure does not cause duplicates on the others.
+    Channels are retried separately, so one channel's failure does not cause duplicates on the other channels.
 
     Args:
-        urls: Apprise URLs, separated by whitespace.
-        file: where the messages are kept across restarts.
-        report: receives each failed attempt.
+        urls: The Apprise URLs of the notification channels, separated by whitespace.
+        file: The file in which undelivered messages are kept across restarts.
+        report: A function that is called for each failed attempt to deliver a message.
     """
 
     def __init__(self, urls: SecretStr | None, file: Path | None, report: Callable[[str], None]) -> None:

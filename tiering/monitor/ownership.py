@@ -1,7 +1,10 @@
-"""Check for `tiering doctor` that this database owns the buckets and other databases that it writes to.
+"""Check for `tiering doctor` that the configured PostgreSQL database owns the systems that Tiering writes to.
 
-The module also finds rows whose only copy is on the embedded S3 server. `make clean` runs it before deleting the
-embedded servers' data.
+Each bucket and MongoDB database records its owner, so that a copy of the PostgreSQL database cannot change production
+data.
+
+This module also finds rows whose only copy is on the embedded S3 server. `make clean` runs that search before it
+deletes the embedded servers' data.
 """
 
 from __future__ import annotations

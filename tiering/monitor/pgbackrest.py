@@ -1,4 +1,7 @@
-"""The checks of `tiering doctor` for `method: pgbackrest`. Read-only."""
+"""Check for `tiering doctor` the setup of PostgreSQL backups that use pgBackRest (`method: pgbackrest`).
+
+The checks change nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The polling loop: collect samples, record them, evaluate the alerts, and decide on notifications."""
+"""The monitor's main loop, which collects and records metrics, evaluates alerts and decides what to notify."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checks of `tiering doctor` for a PostgreSQL server, and for what its method of backup needs."""
+"""Check a PostgreSQL server for `tiering doctor`, including the requirements of its configured backup method."""
 
 from __future__ import annotations
 

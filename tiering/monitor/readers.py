@@ -1,4 +1,7 @@
-"""The checks of `tiering doctor` on what SQL clients and Iceberg readers see of a table. Read-only."""
+"""Check for `tiering doctor` what SQL clients and Iceberg readers see when they read a tiered table.
+
+The checks change nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Save the last day's metrics, the alert states and the sent notifications, so that they survive a restart."""
+"""Save the monitor's state to a file, so that it survives a restart.
+
+The state consists of the last day's metrics, the states of the alerts, and the notifications that were sent.
+"""
 
 from __future__ import annotations
 

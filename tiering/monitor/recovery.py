@@ -1,6 +1,7 @@
-"""Check for `tiering doctor` the queries of disaster recovery tests, and the WAL, oplog and AOF archives.
+"""Check the disaster recovery setup for `tiering doctor`.
 
-The checks read no rows from PostgreSQL, MongoDB or the Parquet files.
+The checks cover the test queries that recovery tests run, and the archives of PostgreSQL's WAL, MongoDB's oplog and
+Redis's append-only files (AOF). The checks read no rows from PostgreSQL, MongoDB or the Parquet files.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProb
 
 
 def check_aof(settings: Settings) -> Iterator[DoctorRemark]:
-    """Report a Redis server whose append-only files the policy backs up, if they cannot be read here."""
+    """Warn if the policy schedules backups of Redis's append-only files, but this machine cannot read the files."""
     rules = read_strategy(settings).of(StoreName.REDIS)
     if rules and settings.redis_url and any(schedule.kind is BackupKind.AOF for schedule in rules.schedules):
         with suppress(errors.TransientError):  # the check of the server reports it
@@ -108,7 +109,10 @@ def check_aof(settings: Settings) -> Iterator[DoctorRemark]:
 
 
 def check_slots(settings: Settings) -> Iterator[DoctorRemark]:
-    """Report the archiver's replication slot if the policy archives no WAL and nothing reads from it."""
+    """Warn if the WAL archiver's replication slot is left unused although the policy no longer archives WAL.
+
+    An unused slot makes PostgreSQL keep WAL on its disk.
+    """
     if StoreName.POSTGRESQL in read_strategy(settings).streamed:
         return
     for source, url in sources_of(settings, StoreName.POSTGRESQL).items():

@@ -1,4 +1,7 @@
-"""The checks of `tiering doctor` for the steps in docs/optional/regions.md. replication.py checks the buckets."""
+"""Check for `tiering doctor` that a multi-region setup is complete: backup keys, privileges, replicas and services.
+
+The setup is described in docs/optional/regions.md. The other regions' S3 buckets are checked in replication.py.
+"""
 
 from __future__ import annotations
 

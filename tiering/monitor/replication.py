@@ -1,4 +1,8 @@
-"""The checks of `tiering doctor` for Patroni's replication slots, the witness and the mirror's buckets."""
+"""Check the replication setup for `tiering doctor`.
+
+One check is that Patroni keeps Tiering's replication slot. The other checks cover the S3 buckets in other regions: the
+buckets that receive mirrored data, and the bucket that records which region is the primary (the witness).
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Check for `tiering doctor` how long a restore would take, and what it would be missing.
+"""Check for `tiering doctor` how long a restore from the backups would take, and which data it would lack.
 
-The checks read only a few backup records of each source.
+The checks read only a few backup records for each backed-up system.
 """
 
 from __future__ import annotations

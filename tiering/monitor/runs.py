@@ -1,4 +1,4 @@
-"""Collect the failed, crashed and late runs of our deployments from the Prefect server."""
+"""Ask the Prefect server for Tiering's failed, crashed and late flow runs, and report them as metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""List the alerts and whether they are silenced, or silence an alert, for `tiering alerts`."""
+"""Implement `tiering alerts`, which lists the alerts and silences an alert's notifications for a period of time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from tiering.stores.postgres.connection import Postgres
 
 @dataclass(frozen=True, slots=True)
 class AlertDescription:
-    """An alert's condition and silence. The fields are the keys of `tiering alerts list --json`."""
+    """Describes when an alert fires, and until when and why its notifications are silenced.
+
+    The field names are the keys in the output of `tiering alerts list --json`.
+    """
 
     alert: str
     severity: str

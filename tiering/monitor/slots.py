@@ -35,10 +35,11 @@ def collect_unreachable_slots(settings: Settings) -> Sample:
 
 
 def list_unreachable_members(url: SecretStr, now: datetime) -> list[str]:
-    """List the hosts in a PostgreSQL URL whose replication slots cannot be queried.
+    """List the PostgreSQL hosts on which the WAL archiver's replication slot cannot be queried.
 
-    A URL with a single host cannot reach the former primary, so that server is listed for an hour after a promotion,
-    unless Patroni manages the cluster.
+    If the URL lists several hosts, each host is tried. If the URL has a single host, the former primary cannot be
+    reached after a failover. The former primary is then listed for an hour after the promotion, unless Patroni manages
+    the cluster.
     """
     urls = member_urls(url)
     if len(urls) == 1:

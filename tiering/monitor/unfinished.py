@@ -1,4 +1,7 @@
-"""Report the operations that stopped halfway, as a metric and for `tiering doctor`."""
+"""Report operations, such as deletes, that were interrupted and never finished.
+
+They are reported both as a metric of the monitor and as problems in `tiering doctor`.
+"""
 
 from __future__ import annotations
 

@@ -1,15 +1,19 @@
-"""Stop a flow run whose steps make no progress, without limiting how long healthy work may take.
+"""Stop a Prefect flow run that has stopped making progress, without limiting how long healthy work may take.
 
-Time counts only while a step is running, so a run may wait for approval or for a retry. Each of these is progress:
+Idle time is counted only while one of the run's steps is executing, so a run may wait for approval or for a retry. Each
+of the following counts as progress:
 
 - A step ends, or a call to a database or bucket succeeds.
 - The run's threads or child processes use much more CPU or disk than they do when idle.
 - One of the run's PostgreSQL backends is working, or its COPY or base backup advances.
 - MongoDB is working on one of the run's commands.
 
-The run is stopped by terminating its PostgreSQL sessions and MongoDB commands; the other drivers have read timeouts.
-Its steps then fail as after a lost connection, release what they hold, and raise NoProgress. A request that only seems
-to be working is terminated by `stores/stalls.py`. Decision 50 has the reasons.
+To stop a run, the watchdog terminates the run's PostgreSQL sessions and MongoDB commands. The other drivers need no
+such action, because they have read timeouts. The run's steps then fail as they would after a lost connection, release
+their resources, and raise NoProgress.
+
+A single request that only appears to be working is terminated by `stores/stalls.py` instead. Design decision 50 in
+`docs/decisions/` gives the reasons.
 """
 
 from __future__ import annotations

@@ -81,9 +81,10 @@ def find_chains(database: DatabaseReflection, table: str, time: TimeColumn) -> I
 def _find_objection(
     database: DatabaseReflection, table: str, path: Sequence[TableReference], root_time: TimeColumn
 ) -> str | None:
-    """Return why a table cannot be moved as a child of the table at the end of `path`, or None if it can.
+    """Return why a table's rows cannot be moved together with their parent rows, or None if they can.
 
-    The concern is that its rows may outlive the rows that they refer to.
+    `path` is the chain of foreign keys from `table` to the topmost parent table. The main concern is that the table's
+    rows may be newer than the parent rows, or may have to outlive them.
     """
     reference = path[0]
     root = path[-1].parent
@@ -109,7 +110,8 @@ def _age_sources(
 ) -> Iterator[tuple[list[TableReference], TimeColumn]]:
     """Yield (foreign key path, time column) pairs from which the age of a table's rows can be estimated.
 
-    This is the table's own time column or else the times of its other parents, since no row is older than its parents.
+    The table's own time column is used if it has one. Otherwise the time columns of the tables that it refers to, other
+    than `parent`, are used, because a row cannot be older than a row that it refers to.
     """
     if times := rank_time_columns(database.time_columns(table)):
         yield [], times[0]

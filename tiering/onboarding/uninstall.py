@@ -1,7 +1,8 @@
-"""Remove Tiering from the databases, after all rows have been moved back to the application's tables.
+"""Implement `tiering uninstall`, which removes Tiering's objects from the databases.
 
-Tiering's metadata tables are dropped last, so a killed run can be repeated. Buckets and backups are kept, and their
-ownership record notes that the installation has ended.
+All moved rows must first have been moved back to the application's tables. Tiering's metadata tables are dropped last,
+so an interrupted uninstall can be repeated. S3 buckets and backups are kept. The record of who owns them is updated to
+say that the installation has ended.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The template engine and its filters. Every value is escaped, and its control characters are made visible."""
+"""Set up the Jinja2 templates and filters that render the monitor's web pages.
+
+Every value is HTML-escaped, and control characters in a value are made visible.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The data behind the pages. It is collected only while someone is looking, and a slow store does not block a page."""
+"""Collect and cache the data that the monitor's web pages show.
+
+Data is collected only when a page is requested. The collection runs in the background, so a slow database or bucket
+does not block the page.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +41,9 @@ KEEP_SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True)
 class CollectedValue(Generic[T]):
-    """The outcome of gathering data for a page: a `value` or an `error`, or neither while still refreshing.
+    """The outcome of collecting data for a web page: either a `value` or an `error`.
 
-    Gathering began at `at`, and took `seconds`.
+    Both are None if no result is available yet. `at` is when the collection began, and `seconds` is how long it took.
     """
 
     at: datetime | None = None
@@ -107,10 +111,14 @@ class PricedDataMap:
 
 @dataclass(frozen=True, slots=True)
 class UnitRow:
-    """One row in the table on a dataset's page, which describes a unit (one time range of the dataset).
+    """One row of the table on a dataset's web page, which describes one time range (a unit) of the dataset.
 
-    It holds the unit's location, the move that is due or the reason for not moving, the newest validation result, and
-    the run that last moved the unit.
+    Attributes:
+        home: Where the time range is stored now.
+        move: The move that is due for the time range, if there is one.
+        stay: The reason why the time range is not being moved, if there is one.
+        result: The newest result of the time range's data quality checks, if there is one.
+        run: The run that last moved the time range.
     """
 
     home: Residence

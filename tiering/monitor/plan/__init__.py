@@ -1,4 +1,4 @@
-"""Metric and alert definitions, their evaluation, and their rendering, without I/O."""
+"""The monitor's logic that needs no I/O: defining, evaluating and formatting metrics and alerts."""
 
 from lazy_loader import attach_stub
 

@@ -1,4 +1,7 @@
-"""The check of `tiering doctor` for the exchange calendars, which end with the last year of announced holidays."""
+"""Warn in `tiering doctor` if the trading calendar of a stock exchange has ended or will end soon.
+
+A calendar ends with the last year for which the exchange has announced its holidays.
+"""
 
 from __future__ import annotations
 

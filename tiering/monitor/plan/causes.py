@@ -1,7 +1,7 @@
-"""Hold back alerts that are probably caused by an outage or restart, so that only the cause is notified.
+"""Delay alerts that were probably caused by an outage or a restart, so that only the cause is reported.
 
-Whether an alert follows from an outage is a guess, by its kind and its time. So it is only delayed, never dropped: if
-it is still firing when the system has had time to recover, it is sent.
+The monitor guesses from an alert's kind and time whether an outage caused the alert. Because the guess can be wrong,
+the alert is never dropped. It is sent if it is still firing after the system has had time to recover.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ def forecast_costs(maps: Iterable[DatasetMap], prices: Prices, now: datetime) ->
 
 
 def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) -> list[list[float]]:
-    """For each time, return a dataset's cost in each tier, and if it were all hot."""
+    """Return a dataset's cost in each tier, and its cost if all its data stayed hot, for each of `times`."""
     dataset = data_map.dataset
     now = times[0]
     arrivals = _predict_arrivals(data_map, now, times[-1])

@@ -1,4 +1,4 @@
-"""Describe the times to which each database can be restored, and the last disaster recovery test results."""
+"""Summarise to which times each database can be restored, and how the last disaster recovery tests went."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The stylesheet of Data Docs. It defines the Bootstrap and Font Awesome classes that the renderers use."""
+"""The CSS style sheet for the data quality reports (Great Expectations' "Data Docs").
+
+The style sheet defines the Bootstrap and Font Awesome classes that appear in the HTML of the reports.
+"""
 
 from __future__ import annotations
 

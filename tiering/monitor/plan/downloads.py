@@ -68,8 +68,8 @@ class DownloadEstimator:
     """Estimates how many bytes the scheduled jobs download from S3 per month.
 
     Attributes:
-        sources: the backup sizes of each source whose backups are in a bucket.
-        reread_percent: the setting `TIERING_BACKUP_REREAD_PERCENT`.
+        sources: The backup sizes of each backed-up system whose backups are stored in an S3 bucket.
+        reread_percent: The value of the setting `TIERING_BACKUP_REREAD_PERCENT`.
     """
 
     runs: Sequence[ScheduledRuns]
@@ -154,9 +154,9 @@ class DownloadEstimator:
         return MONTH / _MONITOR_INTERVAL * self._catalogue_bytes()
 
     def _check_bytes(self, sizes: SourceSizes, kind: BackupKind, *, proof: bool) -> float:
-        """Return the bytes that one backup run downloads.
+        """Estimate the bytes that one backup run downloads, for listings and for verifying the backup.
 
-        If the run verifies only changes, the new and the reread chunks are excluded here.
+        If the run verifies only the changed data, the result excludes the new and the reread chunks of the backup.
         """
         listed_count = _SOURCE_LISTINGS * _RECORDS_PER_BACKUP * sizes.backup_count + sizes.chunk_count
         size_bytes = _CATALOGUE_LISTINGS * self._catalogue_bytes() + listed_count * LISTED_BYTES

@@ -1,4 +1,7 @@
-"""Estimate the time of a dataset's newest row, even in tables where that row cannot be looked up."""
+"""Estimate the time of a dataset's newest row, so that the monitor can tell whether new data is arriving.
+
+The estimate also works for tables in which the newest row cannot be looked up directly.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Group the metrics by the store that they describe, for the metrics pages."""
+"""Assign each metric to a page of the monitor's website, according to the database or bucket that it describes."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ _NAME_PREFIXES = {
 
 
 def group_of(series: Series) -> str:
-    """Return the metrics page on which a series belongs.
+    """Return the name of the metrics page on which a time series is shown.
 
-    The metric's name decides first. Otherwise the store in the label does, as in `postgresql/main, replica`.
+    The page is chosen by the metric's name if possible. Otherwise it is chosen by the system named in the series'
+    label, such as `postgresql` in `postgresql/main, replica`.
     """
     by_name = [group for group, prefixes in _NAME_PREFIXES.items() if series.name.startswith(prefixes)]
     by_label = [part.partition("/")[0] for part in series.of.split(", ")]

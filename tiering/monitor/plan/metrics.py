@@ -1,4 +1,4 @@
-"""The metrics: their names, descriptions and formatting."""
+"""Define the metrics that the monitor collects, with their names, descriptions and display formats."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decide when to notify: alerts are grouped, repeated while they fire, and reported once when they resolve."""
+"""Decide when the monitor sends notifications about alerts.
+
+Alerts are grouped into messages. An alert is repeated while it keeps firing, and is reported once more when it
+resolves.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Keep reporting the lag of a replica that has failed, which its primary no longer measures."""
+"""Remember a database's replicas, so that the monitor keeps reporting a replica's lag after it disconnects.
+
+The primary server measures the lag only of replicas that are connected to it.
+"""
 
 from __future__ import annotations
 

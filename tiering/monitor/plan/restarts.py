@@ -1,6 +1,6 @@
-"""Detect server restarts and report them as metrics.
+"""Detect restarts of database servers, and report the restarts as metrics.
 
-A server that is back within seconds would otherwise be noticed only through the flow runs that it made fail.
+Without these metrics, a server that comes back within seconds would be noticed only because some flow runs failed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class RestartTracker:
         self._restarts: dict[Key, tuple[float, str]] = {}
 
     def observe(self, starts: Mapping[str, ServerStart], now: float) -> set[Key]:
-        """Record when each server has started, and return the alerts of the restarts that are new."""
+        """Record each server's start time, and return the alert keys of the restarts that were detected just now."""
         details: dict[Key, str] = {}
         if self._killed_at:
             details[UNCLEAN_SHUTDOWN] = f"Tiering was last running at {_format_time(self._killed_at)}."

@@ -1,4 +1,7 @@
-"""Compare the measured durations of test restores and logical backups with the policy."""
+"""Warn in `tiering doctor` if test restores or logical backups take too long.
+
+For example, the measured speed of test restores is compared with the recovery time objective (RTO) in the policy file.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,11 @@ A shorter restore is mostly server startup, which does not grow with the data.
 
 @dataclass(frozen=True, slots=True)
 class TimedRestore:
-    """The timings of a successful test restore. `until_open` excludes the checks, if they were timed separately."""
+    """The measured durations of a successful test restore of one backup.
+
+    `duration` is the total time. `until_open` is the time without the checks of the restored data, if those checks were
+    timed separately.
+    """
 
     backup: Backup
     duration: timedelta

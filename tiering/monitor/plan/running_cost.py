@@ -1,6 +1,7 @@
 """Estimate what backups and routine S3 requests cost per month.
 
-The request rates are rounded from those of an idle installation. All are priced as PUTs, as S3 prices listings too.
+The request rates are rounded values from an idle installation. Every request is counted at the price of a PUT request,
+which is also what S3 charges for a listing.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ _TIER_CHANGES = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
 
 @dataclass(frozen=True, slots=True)
 class SchedulePause:
-    """Something in Prefect that keeps scheduled runs of these deployments from starting."""
+    """A condition in Prefect that keeps the scheduled runs of some deployments from starting, with its remedy."""
 
     cause: str
     remedy: str
@@ -136,9 +136,9 @@ def _due_by_flow(
 
 
 def _newest_at(progress: DatasetProgress, at: datetime) -> datetime | None:
-    """Estimate what the newest row's time was at `at`.
+    """Estimate the timestamp that a dataset's newest row had at the earlier moment `at`.
 
-    Ages are counted from the newest row, so nothing becomes due while no new rows arrive.
+    The policy's ages are counted from the newest row, so no data becomes due to move while no new rows arrive.
     """
     if progress.newest <= at:
         return progress.newest

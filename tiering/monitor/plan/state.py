@@ -1,4 +1,4 @@
-"""The monitor's state after a poll."""
+"""A data class for the metric values and alert states that resulted from the monitor's latest poll."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Price S3 downloads and storage class fees, and find a `test_restore` schedule that lowers the bill."""
+"""Estimate the charges for S3 downloads and for colder storage classes.
+
+Test restores download backups, so this module also looks for a `test_restore` schedule that would cost less.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Adapters that read metrics and facts from servers, and store alert silences."""
+"""The monitor's access to servers: read their metrics and settings, and store which alerts are silenced."""

@@ -166,7 +166,11 @@ class RedisCollector:
         return Sample(values, sample.counts)
 
     def _lost_nodes(self, nodes: Mapping[str, Any], now: float) -> Lags:
-        """Return fallback lags for cluster nodes that should be replicating, including failed-over masters."""
+        """Return fallback replication lags for Redis Cluster nodes that should be replicating but may be disconnected.
+
+        A failed node without hash slots, such as a replaced master, gets the seconds since it last responded. A known
+        replica gets None, which means that its lag is unknown.
+        """
         lags: dict[str, float | None] = {}
         for address, node in nodes.items():
             flags = node["flags"].split(",")

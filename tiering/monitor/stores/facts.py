@@ -1,4 +1,7 @@
-"""Query servers for their version, settings and our privileges. Read-only; `plan/doctor.py` evaluates the results."""
+"""Query the servers for their versions, their settings and the privileges of Tiering's user.
+
+Nothing is written. `plan/doctor.py` turns the results into the findings of `tiering doctor`.
+"""
 
 from __future__ import annotations
 

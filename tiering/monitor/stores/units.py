@@ -1,4 +1,7 @@
-"""Read the moved time ranges from Tiering's metadata into the NumPy arrays that the data map uses."""
+"""Load a dataset's moved time ranges from Tiering's metadata tables into NumPy arrays.
+
+The monitor uses the arrays to summarise which tier holds each part of the dataset (`plan/data_map.py`).
+"""
 
 from __future__ import annotations
 

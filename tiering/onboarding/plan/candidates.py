@@ -1,15 +1,16 @@
 """Describe the tables and collections that `tiering init` inspects, and estimate what tiering would save.
 
-The draft policy follows these rules:
+`tiering init` drafts a policy file from these descriptions, by the following rules:
 
-- The key is a unique index that contains the time column. If there is none, and for parent and child tables, the key is
-  the primary key or a unique index on NOT NULL columns.
+- A dataset's key is a unique index that contains the time column. If there is no such index, the key is the primary key
+  or a unique index on NOT NULL columns. Parent and child tables always use this second kind of key.
 - Rows are moved one month at a time, or one day at a time if a month has more than 2 GiB. A hypertable is moved in
   whole chunks.
-- A table is the child of another if its foreign key cascades or is NOT NULL. It is not a child if the key has SET NULL
-  or SET DEFAULT, or if over 2% of its rows were written more than a week after their parent.
-- Estimates sample 32 MiB of a table, 2,000 documents, or the whole time column of a compressed hypertable. They assume
-  that child rows are as old as their parents.
+- A table becomes a child of another table, and moves together with it, if the foreign key cascades or is NOT NULL. A
+  table does not become a child if the foreign key has SET NULL or SET DEFAULT, or if over 2% of the table's rows were
+  written more than a week after their parent rows.
+- Estimates are based on a sample: 32 MiB of a table, 2,000 documents, or the whole time column of a compressed
+  hypertable. Child rows are assumed to be as old as their parent rows.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""Choose the column that determines a row's age from a sample of the data, and report doubtful choices.
+"""Choose the column that determines a row's age, for `tiering init`, and report doubtful choices.
 
-The partition column is used if there is one. Otherwise, the best column in 2,000 random rows is chosen. In order of
-importance, that column has values, increases with a serial key, is indexed, and has a name like `created_at`. A key
-that begins with a timestamp, such as a UUIDv7, is chosen unless an indexed column is as good.
+A partitioned table uses its partition column. For other tables, the candidate columns are ranked using a sample of
+2,000 random rows. The criteria, most important first, are that the column has values, increases with a serial key, is
+indexed, and has a name like `created_at`. A key that begins with a timestamp, such as a UUIDv7, is chosen unless an
+indexed column is equally good.
 
-Documents are searched three levels deep, with `_id` as the last resort. Numbers are read as Unix times, in the unit
-that puts 90% of them between 1979 and 2255.
+In MongoDB documents, fields are searched up to three levels deep, and `_id` is the last resort. Numbers are read as
+Unix times, in the unit (such as seconds or milliseconds) that puts 90% of the values between 1979 and 2255.
 """
 
 from __future__ import annotations

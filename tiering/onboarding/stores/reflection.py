@@ -168,9 +168,10 @@ class DatabaseReflection:
         return TableKeys(next(filter(required_names.issuperset, keys), []), indexes, references)
 
     def natural_key(self, table: str, time_column: str) -> list[str]:
-        """Return the columns of a unique index that includes the time column and has no NULLs; empty if none.
+        """Return the columns of a unique index that includes the time column and contains no NULLs.
 
-        An import would use these columns to find an existing row.
+        Return an empty list if there is no such index. An import would use these columns to recognise a row that
+        already exists.
         """
         keys = self.read_keys(table)
         for index in keys.indexes:
