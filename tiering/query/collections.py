@@ -1,6 +1,7 @@
-"""Give a statement the collections that `tiering adopt` has copied, each as a table of JSON documents.
+"""Let a SQL query read the MongoDB collections that `tiering adopt` has copied, each as a table of JSON documents.
 
-These tables are no datasets. Their rows come from the dataset `originals`, which only the platform's code can decode.
+These tables are not datasets of the policy file. Their rows come from the dataset `originals`, which holds the copied
+documents. Only the code in `tiering.tradingagents` can decode those rows.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Speed up queries such as `ORDER BY time DESC LIMIT 10` by fetching only the rows after a cutoff time.
 
-plan/newest.py recognises these queries. The cutoff is only a guess, made outside the query's snapshot. After the fetch,
-`count_newest_rows` therefore counts the deduplicated rows. If there are too few, fetching.py tries an earlier cutoff.
+plan/newest.py recognises these queries. The cutoff time is only a guess, because it is chosen outside the query's
+snapshot. After the fetch, `count_newest_rows` therefore counts the fetched rows, ignoring duplicates. If there are too
+few rows to answer the query, fetching.py tries again with an earlier cutoff.
 """
 
 from __future__ import annotations

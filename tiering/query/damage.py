@@ -1,8 +1,8 @@
-"""Detect damaged Parquet files on S3, so that a query does not return wrong values from them.
+"""Detect damaged Parquet files on S3, so that a query does not return wrong values.
 
 DuckDB does not verify Parquet's page checksums, so a flipped bit can give a wrong value instead of an error. If a query
-reads only a few small files, all of them are hashed first. Otherwise only the files that were reported as damaged are
-hashed.
+reads only a few small files, this module first verifies the hash of each file. For larger queries, it verifies only the
+files that have already been reported as damaged.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
 """Fetch a MongoDB dataset's documents from all tiers, as rows for a SQL query.
 
-If an `_id` exists in several tiers, the hot version is preferred to the warm one, and the warm version to the cold one.
-This holds even if the preferred version does not match the query (document_sources.py).
+If an `_id` exists in several tiers, the hot version takes precedence over the warm version, and the warm version over
+the cold version. This holds even if the version that takes precedence does not match the query (see
+document_sources.py).
 
-The hot tier is read first, then the list of moved time ranges, then the warm tier, and then that list again. If the
-list has changed, the caller retries. A document without a date has a NULL time, so it matches no time filter.
+Documents may be moved while they are read. This module therefore reads the hot tier first, then the list of moved time
+ranges, then the warm tier, and then that list again. If the list has changed, the caller retries.
+
+A document without a valid timestamp has a NULL time, so it matches no time filter.
 """
 
 from __future__ import annotations

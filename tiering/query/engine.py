@@ -1,4 +1,4 @@
-"""Open DuckDB for a query, and define each dataset as a deduplicated view over all tiers."""
+"""Open DuckDB for a query, and define each dataset as a view that combines all tiers without duplicate rows."""
 
 from __future__ import annotations
 

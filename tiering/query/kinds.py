@@ -1,4 +1,8 @@
-"""The DatasetScan subclasses with which a query reads tiered tables, untiered tables and MongoDB collections."""
+"""Classes that describe what a query fetches from each kind of source.
+
+There is one subclass of `DatasetScan` each for tiered PostgreSQL tables, ordinary PostgreSQL tables and MongoDB
+collections.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Find duplicate values of keys and unique indexes across all tiers, for `tiering fsck`.
 
-Once a row has been moved out of its table, the table's unique indexes no longer stop its values from being reused.
+After a row has been moved out of its table, the table's unique indexes no longer prevent a new row from having the same
+values.
 
 The search reads the tables in many short transactions, to avoid holding a long snapshot. A concurrent write could cause
 a false match, so any duplicates are then confirmed in a single snapshot.

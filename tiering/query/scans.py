@@ -111,7 +111,10 @@ def _enclose_bounds(bounds_by_use: Sequence[Sequence[BoundFilter]]) -> Iterator[
 def _select_bounds(
     bounds_by_use: Sequence[Sequence[BoundFilter]], column: str, operators: Sequence[str]
 ) -> list[list[BoundFilter]]:
-    """Return each table reference's filters on `column` with these operators, or [] if any reference has none."""
+    """Select the filters on `column` that use one of `operators`, separately for each reference to a table.
+
+    Return an empty list if any of the query's references to the table has no such filter.
+    """
     selected = []
     for bounds in bounds_by_use:
         selected.append([bound for bound in bounds if bound.column == column and bound.operator in operators])

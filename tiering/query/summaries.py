@@ -1,6 +1,7 @@
-"""Push a query's aggregates down to PostgreSQL, and combine them with DuckDB's aggregates of the other rows.
+"""Have PostgreSQL aggregate the rows that it stores, so that a query need not fetch them individually.
 
-The partial aggregates are called a *summary* (plan/aggregates.py).
+DuckDB aggregates the remaining rows, and combines both results. The code calls these partial aggregates a *summary*.
+plan/aggregates.py decides how a SELECT is split.
 """
 
 from __future__ import annotations

@@ -309,9 +309,10 @@ class _PlaceReader:
         tests: Sequence[sql.Composable],
         arrays: Collection[str] | None = None,
     ) -> Iterator[pa.RecordBatch]:
-        """Read the rows that satisfy the SQL conditions `tests`.
+        """Read the rows of some PostgreSQL relations that satisfy the SQL conditions `tests`.
 
-        If `arrays` is given, the relations contain compressed segments instead of plain rows.
+        If `arrays` is given, the relations are in the compressed warm format, in which each stored row packs many
+        original rows into arrays.
         """
         column_names = [*(() if arrays is None else ["row_count"]), *(column.name for column in columns)]
         is_indexed = False
@@ -416,9 +417,10 @@ def _union_relations(
     column_names: Sequence[str],
     tests: Sequence[sql.Composable],
 ) -> Iterator[sql.Composable]:
-    """Yield UNION ALL subqueries of at most TABLES_PER_STATEMENT relations each, filtered by `tests`.
+    """Yield UNION ALL subqueries that each cover at most TABLES_PER_STATEMENT relations.
 
-    The tests are applied to each separately, because text with different collations cannot be compared after a union.
+    `tests` are SQL conditions that filter the rows. The conditions are applied to each relation before the union,
+    because text with different collations cannot be compared after a union.
     """
     select = sql.SQL("SELECT {} FROM ").format(column_list(column_names))
     pending_relations = iter(relations)

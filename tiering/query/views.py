@@ -1,4 +1,7 @@
-"""Define the DuckDB view through which a user's statement reads a dataset, and inspect its rows for warnings."""
+"""Define the DuckDB view through which a user's SQL statement reads a dataset.
+
+This module also searches the view's rows for values that call for a warning about the query's result.
+"""
 
 from __future__ import annotations
 

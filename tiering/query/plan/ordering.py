@@ -1,6 +1,7 @@
 """Find the places in a query where DuckDB orders NULLs or compares text differently from PostgreSQL.
 
-Nearly every ORDER BY could differ, so most of these differences apply only if the fetched rows bring them out.
+The findings are used to warn the user. Nearly every ORDER BY could differ in principle, so most findings cause a
+warning only if the fetched rows contain values that would be affected.
 """
 
 from __future__ import annotations
@@ -95,9 +96,9 @@ def _list_sort_keys(select: Node) -> Iterator[tuple[Node, list[Node]]]:
 
 
 def _resolve_sort_key(key: Node, query: Node) -> list[list[Node]]:
-    """Resolve an ORDER BY alias, position or ALL to select list expressions.
+    """Return the select list expressions that an ORDER BY key refers to by alias, by position or with ALL.
 
-    Return one list per sorted column, with that column's expression from each branch of a UNION.
+    The result has one list for each sorted column. For a UNION, that list has the column's expression from each branch.
     """
     position = nodes.select_position(key)
     if not position and key["class"] != "STAR":

@@ -1,4 +1,7 @@
-"""Choose how a query reads each partition of a hot table, so that every row is seen exactly once."""
+"""Decide which partitions of a hot table a query must check for duplicates, so that each row is seen once.
+
+The partitions are classified by whether their rows may also exist in the warm or cold tier.
+"""
 
 from __future__ import annotations
 

@@ -311,10 +311,11 @@ def _filters_of(condition: Node, column_of: Callable[[Node], str | None]) -> Ite
 
 
 def _unwrap_date(node: Node) -> tuple[Node, int, int]:
-    """Strip date casts, `date_trunc` and AT TIME ZONE from an expression.
+    """Strip date casts, `date_trunc` and AT TIME ZONE from an expression, to find the time that it is based on.
 
-    Return the inner expression, with `days_before` and `days_after` as in `ColumnFilter`. Any other expression is
-    returned unchanged, with zeros.
+    Return the inner expression, and the margins `days_before` and `days_after` (see `ColumnFilter`). A filter on the
+    inner expression must be widened by these numbers of days. Any other expression is returned unchanged, with margins
+    of zero.
     """
     if node.get("class") == "CAST" and node["cast_type"]["id"] == "DATE":
         time, days_before, days_after = _unwrap_date(node["child"])

@@ -1,7 +1,7 @@
-"""Find out whether the time zone or the date style can affect a statement that DuckDB runs.
+"""Find out whether PostgreSQL's time zone or date style would affect a statement that DuckDB runs.
 
-DuckDB follows a time zone as PostgreSQL does, except in a subtraction. It has no date style, and always reads and
-prints the year first.
+DuckDB applies a time zone in the same way as PostgreSQL, except in subtractions. DuckDB has no equivalent of
+PostgreSQL's `DateStyle` setting, and always reads and prints dates with the year first.
 """
 
 from __future__ import annotations

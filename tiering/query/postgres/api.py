@@ -1,7 +1,8 @@
 """Run a SELECT over all tiers in the hot PostgreSQL database, read-only and in one snapshot.
 
-binding.py asks PostgreSQL which columns and rows the statement needs, and loading.py copies them into temporary tables.
-If PostgreSQL can read the cold rows from S3 through Tiering's views, live_views.py uses those views and copies nothing.
+binding.py asks PostgreSQL which columns and rows the statement needs, and loading.py copies those rows into temporary
+tables. The copy is skipped if PostgreSQL can read the cold rows from S3 through Tiering's views. In that case,
+live_views.py runs the statement on the views.
 """
 
 from __future__ import annotations

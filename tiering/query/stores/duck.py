@@ -177,9 +177,9 @@ def _imitate_version_1(connection: duckdb.DuckDBPyConnection) -> None:
 
 @functools.cache
 def _check_signatures(extensions: tuple[str, ...]) -> None:
-    """Let DuckDB verify the extensions' signatures once per process, because that takes 0.2 s for each.
+    """Have DuckDB verify the signatures of its extensions only once per process, because each check takes 0.2 s.
 
-    The verified libraries stay mapped in the process, so later connections run the same code without a check.
+    The verified libraries stay loaded in the process, so later connections can run the same code without a check.
     """
     with duckdb.connect(config=OFFLINE_CONFIG) as connection:
         connection.execute("SET enable_progress_bar = false")

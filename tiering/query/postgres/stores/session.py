@@ -1,10 +1,11 @@
-"""Run a user's statement in a PostgreSQL session where temporary tables replace the tiered tables.
+"""Run a user's statement in a PostgreSQL session in which temporary tables stand in for the tiered tables.
 
 The session is one transaction that never commits. The statement is saved as a view over the temporary tables. The
-tables are then renamed, so that a function cannot find them by name and mistake their filtered rows for all rows.
+temporary tables hold only the rows that the statement needs. They are therefore renamed afterwards, so that a SQL
+function cannot find such a table by name and assume that it is complete.
 
-This session never needs the real tiered tables, because another connection reads them. If the session holds a lock on a
-tiered table, the statement has therefore bypassed the temporary table and missed the moved rows.
+Another connection reads the real tiered tables, so this session should never touch them. A lock of this session on a
+tiered table shows that the statement bypassed the temporary table, and so missed the rows in other tiers.
 """
 
 from __future__ import annotations
