@@ -1,8 +1,11 @@
-"""The functions that commands and tasks call to test disaster recovery, to recover, and to store test reports.
+"""The entry points for running a disaster recovery, testing one, and storing the test reports.
 
-They need only the location of the backups and their encryption key (`RecoverySettings`). If production is reachable, a
-recovery test (a drill) also updates the saved description of production that restores are compared with. A recovery of
-the configured servers ends by correcting Tiering's metadata to match the restored data.
+CLI commands and Prefect tasks call these functions. The functions need only the location of the backups and their
+encryption key (`RecoverySettings`).
+
+A recovery test (a drill) compares the restored servers with a saved description of production. If production is
+reachable, the test also updates that description. A real recovery of the configured servers ends by correcting
+Tiering's metadata to match the restored data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tell the operator of a recovery about collations that the new machine sorts differently."""
+"""Warn the operator after a recovery if PostgreSQL collations sort text differently on the new machine."""
 
 from __future__ import annotations
 

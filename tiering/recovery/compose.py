@@ -1,8 +1,11 @@
-"""Recover a Docker Compose installation (infra/compose.yaml) into its volumes. See docs/runbooks/compose.md.
+"""Recover a Docker Compose installation (infra/compose.yaml) by restoring backups into its volumes.
 
-No container may start or stop another, so there are two halves. The service `recover` restores while PostgreSQL is
-down, and `finish-recovery` does the rest during the next `compose up`, before any flow runs. A journal in the scratch
-volume connects them, and lets a repeated command continue with the stores that are still to do.
+The recovery has two phases, because no container may start or stop another container. First, the Compose service
+`recover` restores the data while PostgreSQL is down. Then the service `finish-recovery` completes the recovery during
+the next `compose up`, before any flow runs.
+
+A progress file in the scratch volume passes the state from the first phase to the second. The file also lets a repeated
+command continue with the systems that have not been restored yet. See docs/runbooks/compose.md.
 """
 
 from __future__ import annotations

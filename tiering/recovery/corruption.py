@@ -1,8 +1,9 @@
-"""Find the last point in time before a data corruption, by a binary search over test restores.
+"""Find the last point in time before data was corrupted, by a binary search over test restores.
 
-Replicas do not help, because they contain the corruption too. The candidate times are those of Tiering's heartbeat
-records, which are one second apart. Corrupt data stays corrupt, so log2(n) + 1 restores are enough. The caller's
-`check` detects the corruption.
+The caller supplies a function, `check`, that detects the corruption in a restored copy. The candidate times are those
+of Tiering's heartbeat records, which are written once a second. Corrupt data is assumed to stay corrupt, so n
+candidates need at most log2(n) + 1 restores. Replicas cannot be used instead of backups, because they contain the
+corruption too.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ class SearchResult:
     """The result of searching for the last point in time before a data corruption.
 
     Attributes:
-        at: the recovery target; None if no recoverable time is good.
-        corrupted_at: the first bad time, to the second; None if all are good.
-        text: a summary for the report.
+        at: The time to recover to, or None if the data is corrupt at every time that can be restored.
+        corrupted_at: The first time, to the second, at which the data is corrupt, or None if no corruption was found.
+        text: A summary of the search, for the report.
     """
 
     at: datetime | None

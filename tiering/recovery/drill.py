@@ -1,12 +1,15 @@
-"""Run a disaster recovery drill: restore backups to temporary servers, and measure the RTO and RPO.
+"""Test disaster recovery (a drill): restore backups to temporary servers, and measure the RTO and RPO.
 
-A drill covers one recovery group of the policy file, which the code calls a tier.
+A drill covers one group of components from the policy file's `disaster_recovery` section. The code calls such a group a
+tier.
 
-`RecoveryDrill` has the stages. `run_stages` calls them for the command, and `flows/drill.py` as one task each.
+The class `RecoveryDrill` implements the stages of a drill. The CLI command runs the stages through `run_stages`, and
+`flows/drill.py` runs each stage as a Prefect task.
 
 Every error is recorded as a named defect and the drill continues, so one run reports everything that is wrong. A drill
-fails if it has a defect or misses an objective. It uses only the key and what the vault held at the incident, never the
-primary's servers, credentials or catalogue, and it repairs nothing.
+fails if it finds a defect or misses an objective. A drill uses only the backup key and what the backup repository
+contained at the time of the simulated incident. It never uses production's servers, credentials or list of backups, and
+it repairs nothing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Inspect the configured stores, to find those that a recovery has to restore. Nothing is written."""
+"""Check which of the configured databases, buckets and directories are reachable and still contain data.
+
+A disaster recovery uses the result to decide what to restore. Nothing is written.
+"""
 
 from __future__ import annotations
 

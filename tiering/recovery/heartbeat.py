@@ -1,10 +1,11 @@
-"""Write a small timestamped record, the heartbeat, to every store once a second.
+"""Write a small timestamped record, called a heartbeat, to every database and bucket once a second.
 
-Drills use heartbeats to measure data loss (RPO), and regions use them to measure replication lag.
+Disaster recovery tests use heartbeats to measure data loss (RPO). Multi-region setups use heartbeats to measure
+replication lag.
 
-Each store has its own thread. A store that was down receives its missed heartbeats in order, so its chain has no gap.
-The same happens after a restart of the writer. If the stores disagree about past heartbeats, the writer refuses to
-start, because continuing would hide what a drill should detect.
+Each database or bucket is written by its own thread. After an outage, or after a restart of this service, the missed
+heartbeats are written in order, so that the sequence has no gap. If the systems disagree about past heartbeats, the
+service refuses to start, because continuing would hide a fault that a recovery test should detect.
 """
 
 from __future__ import annotations

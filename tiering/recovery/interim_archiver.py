@@ -23,9 +23,10 @@ POLL_SECONDS = 0.1
 
 @contextmanager
 def archiving_wal(catalogue: Catalogue, url: SecretStr, source: str, problems: list[str]) -> Iterator[None]:
-    """Archive the WAL during the block, unless an archiver is already running. Failures go to `problems`.
+    """Archive a PostgreSQL server's WAL while the `with` block runs, unless an archiver is already running.
 
-    Otherwise the checkpoint of the next backup would remove the start of the new timeline before it is archived.
+    Without archiving, the checkpoint of the next backup would remove the start of the server's new timeline before that
+    WAL is archived. Error messages are appended to `problems`.
     """
     server = WalServer(url)
     slot = server.slot(SLOT)

@@ -1,6 +1,7 @@
-"""Send notifications: always to the log, and to the configured Apprise channels (webhook, email, Slack and others).
+"""Send notifications to the log and to the configured Apprise channels, such as webhooks, email and Slack.
 
-A failing channel never raises. Each is tried independently with a timeout, and its outcome is returned.
+Each channel is tried independently, with a timeout. A channel's failure is returned as a result, and never raises an
+exception.
 """
 
 from __future__ import annotations

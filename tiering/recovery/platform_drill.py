@@ -1,7 +1,8 @@
-"""The part of a drill that restores the application's own MongoDB server, `TIERING_PLATFORM_URL`.
+"""Test the recovery of the application's own MongoDB server (`TIERING_PLATFORM_URL`) during a recovery test.
 
-That server gets no heartbeats, and is recovered on its own. So it is restored to its own latest point, and its RPO is
-the age of the last oplog entry that the restore has applied. An idle replica set writes one every ten seconds.
+Tiering writes no heartbeat records to that server, and recovers it independently of the other databases. The server is
+therefore restored to the latest point in its own backups. Its data loss (RPO) is measured as the age of the last oplog
+entry that the restore applied. This works even for an idle replica set, which writes an oplog entry every ten seconds.
 """
 
 from __future__ import annotations

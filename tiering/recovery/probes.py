@@ -1,7 +1,8 @@
-"""Run probes, the test queries with which a drill checks that restored stores are usable.
+"""Run the test queries (probes) with which a disaster recovery test checks that the restored servers are usable.
 
-A component counts as recovered only if all of its probes succeed. The policy file defines them, except for those
-of the built-in components (`policy/probes.py`).
+The policy file divides the application into components. A component counts as recovered only if all of its probes
+succeed. The policy file also defines the probes, except for the built-in components, whose probes are listed in
+`policy/probes.py`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Plan and run a real disaster recovery, which restores several stores to the same point in time.
+"""Plan and run a real disaster recovery, which restores several databases and buckets to the same point in time.
 
-A destination that is not empty is overwritten only after approval with a phrase that names the stores and the time.
-A recovery of the configured stores ends with `finish.py`. See docs/runbooks/restore.md.
-`RecoveryRun` has the stages, which `api.run_recovery` calls for the command, and `flows/drill.py` as tasks.
+A destination that already contains data is overwritten only after the operator confirms with a phrase that names the
+systems and the time. If the destinations are the configured servers, `finish.py` runs the final steps.
+
+The class `RecoveryRun` implements the stages. The CLI command runs the stages through `api.run_recovery`, and
+`flows/drill.py` runs them as Prefect tasks. See docs/runbooks/restore.md.
 """
 
 from __future__ import annotations
@@ -237,9 +239,10 @@ def _warn_of_windows(windows: Sequence[Window], at: datetime) -> Iterator[str]:
 
 
 def _warn_of_later_writes(windows: Sequence[Window], at: datetime) -> Iterator[str]:
-    """Yield a warning for each store that loses recent writes because another store's archive ends earlier.
+    """Yield a warning for each system whose archived writes continue well past the recovery target `at`.
 
-    `latest` is the last time that all stores can reach, and one of them may have been lost long ago.
+    Those later writes would be lost. This can happen with the target `latest`, which is the last time to which every
+    system can be restored, because one system's archive may have ended long ago.
     """
     for window in windows:
         if not window.moments and window.ends - at > ARCHIVE_SKEW_MAX:
@@ -248,7 +251,7 @@ def _warn_of_later_writes(windows: Sequence[Window], at: datetime) -> Iterator[s
 
 
 def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[RecoveryStep], at: datetime) -> tuple[str, ...]:
-    """Return a warning if Tiering's restored records may refer to S3 files that are newer than the lake's backup."""
+    """Return a warning if Tiering's metadata may refer to Parquet files that are newer than the S3 bucket's backup."""
     stores = {step.store for step in steps}
     lake = next((backups for backups in sources if backups.store is StoreName.LAKE), None)
     if lake is None or not stores & {StoreName.POSTGRESQL, StoreName.LAKE}:
@@ -331,7 +334,7 @@ class RecoveryRun:
         return self._recovered[source]
 
     def _require_postgres_recovered(self, source: str) -> None:
-        """Raise HeldError instead of overwriting a destination after the recovery of PostgreSQL has failed."""
+        """Raise HeldError if restoring `source` would overwrite data although PostgreSQL's recovery has failed."""
         is_occupied = any(step.occupant for step in self._plan.steps if f"{step.store}/{step.source}" == source)
         failed_stores = {
             result.store for name, result in self._recovered.items() if name != source and not result.is_good

@@ -1,4 +1,7 @@
-"""Restore, verify, compare and query the stores at one point in time, as part of a recovery drill."""
+"""Restore all systems to one point in time during a disaster recovery test, and check the result.
+
+The restored systems are verified, compared with each other, and tested with queries.
+"""
 
 from __future__ import annotations
 
@@ -217,10 +220,10 @@ def _is_within(beat: Beat, intervals: Intervals) -> bool:
 def _select_comparable(
     run: DrillRun, chains: Mapping[str, list[Beat]], discarded: Mapping[str, Intervals]
 ) -> Mapping[str, list[Beat]]:
-    """Return the heartbeat chains that can be compared with each other.
+    """Return the sequences of heartbeat records that can be compared across the restored systems.
 
-    A store, such as a Redis snapshot, is omitted if all its heartbeats fall in a period that an earlier recovery of
-    another store discarded.
+    An earlier recovery to a past time discards everything that a system wrote after that time. If all heartbeats of
+    another system, such as a Redis snapshot, fall in such a discarded period, that other system is omitted.
     """
     comparable = dict(chains)
     for source, beats in chains.items():

@@ -1,4 +1,4 @@
-"""The state that the stages of a recovery drill share: its inputs, its timings, and the defects found."""
+"""The state that the stages of a disaster recovery test share: the inputs, the timings and the defects found."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""`tiering scrub`, which checks the Parquet files on S3 for damage, records the results, and repairs them.
+"""Implement `tiering scrub`, which checks the Parquet files on S3 for damage and repairs damaged files.
 
-It applies the same check as `tiering fsck`, but reads only a limited number of bytes per run. Every run compares all
-current files with the bucket's listing, and downloads the files that were verified longest ago.
+The check is the same as in `tiering fsck`, but each run downloads only a limited number of bytes. Every run compares
+the list of all current files with the bucket's listing, and downloads the files that were verified longest ago. The
+results are recorded.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The configuration of regions: the `regions:` section of the policy file, and each region's `.env.<region>`."""
+"""Load the configuration of a multi-region setup.
+
+The configuration consists of the `regions:` section of the policy file, and one file `.env.<region>` for each region.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +34,8 @@ class RegionConfiguration:
     """The configuration of a service that runs in one of several regions.
 
     Attributes:
-        own: the name of its region.
-        places: the settings of each configured region.
+        own: The name of the region in which the service runs.
+        places: The settings of each configured region, by region name.
     """
 
     settings: Settings

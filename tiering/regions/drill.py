@@ -222,9 +222,10 @@ def drill_regions(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Dr
 
 
 def _check_replicas(run: DrillFindings, drill: _RegionDrill, status: Picture) -> dict[str, timedelta | None]:
-    """Wait until every replica receives a new write of the primary; return the lag that each had in `status`.
+    """Wait until every replica has received a new write from the primary, and return each replica's lag.
 
-    Only heartbeats are compared, by the primary's clock. A stalled replica is detected when its lag exceeds the limit.
+    The returned lags are those in `status`, from before the wait. Progress is measured only by Tiering's heartbeat
+    records, using the primary's clock. A replica whose lag exceeds the policy's limit is recorded as stalled.
     """
     incident_lags = {copy.store: copy.lag for copy in status.of(drill.to).copies}
     baseline = {copy.store: copy.reached for copy in status.of(drill.old).copies}
@@ -416,7 +417,10 @@ def _build_report(
 
 @contextmanager
 def _open_clones(settings: Settings, region: RegionSettings) -> Iterator[Candidate]:
-    """Clone the region's PostgreSQL standbys. Starting a clone promotes it, with all the WAL that had arrived."""
+    """Make temporary copies of a region's PostgreSQL standbys, which a failover test promotes in their place.
+
+    Starting a copy promotes it, with all the WAL that the standby had received.
+    """
     steps: dict[str, Callable[[], None]] = {}
     ledgers: list[BeatLedger] = []
     scratch = LocalScratchPostgres(settings.scratch_dir, find_programs)

@@ -1,4 +1,7 @@
-"""Start the embedded servers in one region or several, as primaries or replicas according to the last failover."""
+"""Start Tiering's embedded servers for one region or for several regions.
+
+The outcome of the last failover determines which servers start as primaries and which start as replicas.
+"""
 
 from __future__ import annotations
 

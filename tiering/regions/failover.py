@@ -145,7 +145,10 @@ class Failover:
 
 
 class FailoverRun:
-    """The steps of an approved failover; `run_steps` has their order. See `Failover.run` for arguments and errors."""
+    """Carries out the steps of a failover that has been approved.
+
+    `run_steps` defines the order of the steps. `Failover.run` documents the arguments and the errors.
+    """
 
     def __init__(
         self,

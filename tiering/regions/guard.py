@@ -1,14 +1,17 @@
-"""Prevent two regions from accepting writes at once (split-brain). This is `tiering guard`.
+"""Implement `tiering guard`, which prevents two regions from accepting writes at once (split-brain).
 
-The guard renews the lease that makes its region the primary. When it cannot, it fences the region, that is, blocks
-writes to the region's databases. The lease is stored in an S3 bucket called the witness. There are three cases:
+The guard is a process that keeps renewing the lease that makes its region the primary. The lease is stored in an S3
+bucket called the witness. If the guard cannot renew the lease, it blocks writes to its region's databases, which is
+called fencing. There are three cases:
 
-- The lease was renewed within `fence_after`. Writes continue. Other regions wait for the lease's TTL, which is longer.
-- Another region holds the lease, or it was revoked. The guard fences at once, and confirms that in the witness.
-- The witness and at least one other region are unreachable. The guard fences when `fence_after` has passed.
+- The lease was renewed within the period `fence_after`. Writes continue. Other regions must wait for the lease's TTL,
+  which is longer than `fence_after`.
+- Another region holds the lease, or the lease was revoked. The guard blocks writes at once, and records in the witness
+  that it has done so.
+- The witness and at least one other region are unreachable. The guard blocks writes when `fence_after` has passed.
 
-If the guard is killed or hangs, a second process (`FencingWatchdog`) fences the region at the same deadline. Deadlines
-use the local uptime, read before each renewal, so clocks of different machines are never compared. With `decide:
+If the guard is killed or hangs, a second process (`FencingWatchdog`) blocks writes at the same deadline. Deadlines use
+the local uptime, read before each renewal, so clocks of different machines are never compared. With `decide:
 automatic`, the guard of the next region also starts the failover (`take_over_if_due`).
 """
 
@@ -312,10 +315,11 @@ def _run_watchdog(config: GuardConfig, reader: int) -> None:
 
 
 def _is_guarded(config: GuardConfig, exited_at: float) -> bool:
-    """Return whether another guard of this region has renewed the lease since this watchdog's guard exited.
+    """Return whether another `tiering guard` process has renewed this region's lease since `exited_at`.
 
-    A recent renewal is not enough, because the guard may have made it just before it died. In that case, wait until
-    a later renewal arrives or that one is too old.
+    `exited_at` is when the watched guard process exited. That process may have renewed the lease just before it died,
+    so a recent renewal proves nothing. In that case, this function waits until a newer renewal arrives or the last
+    renewal is too old.
     """
     while True:
         seconds_since_exit = uptime_seconds() - exited_at

@@ -1,4 +1,8 @@
-"""Record the progress of one failover as write-once objects in the witness bucket, under `failover/<epoch>/`."""
+"""Record the progress of a failover, so that any process can resume the failover after an interruption.
+
+The records are write-once objects under `failover/<epoch>/`, where the epoch numbers the primary's term. They are
+stored in the witness, the S3 bucket that also records which region is the primary.
+"""
 
 from __future__ import annotations
 

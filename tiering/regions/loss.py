@@ -1,8 +1,8 @@
-"""Count, by table, the rows that a replaced region's PostgreSQL committed but never replicated.
+"""Count, for each table, the rows that were lost in a failover because the old primary never replicated them.
 
-The old data directory is never started. Its WAL is read from the LSN at which the new primary's timeline forked. The
-last commit counts even if its client never received the confirmation. Rows are only counted, not recovered, and MongoDB
-and Redis are not covered.
+The counts come from the old PostgreSQL primary's WAL, which is read from the LSN at which the new primary's timeline
+forked. The old server is never started. The last commit is counted even if its client never received the confirmation.
+Rows are only counted, not recovered, and MongoDB and Redis are not covered.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
 """Replicate a region's S3 buckets to other regions, byte for byte.
 
-The mirror polls the folders of the WAL, the oplog and the heartbeats for new objects while those folders grow.
-Everything else is found by comparing full listings, as often as `plan/listing_interval.py` says. All state is in the
-target bucket, so the mirror can be killed and restarted.
+The mirror finds new objects in two ways. It polls the folders of the WAL, the oplog and the heartbeat records for as
+long as those folders keep growing. It finds all other changes by comparing full listings of both buckets, at intervals
+that `plan/listing_interval.py` chooses. All state is in the target bucket, so the mirror can be killed and restarted.
 
-When an object is deleted in the source, the mirror records that in the target. It deletes the copy only after the undo
-window, and only if the source object is still missing.
+When an object is deleted in the source bucket, the mirror records the deletion in the target bucket. The copy is
+deleted only after the period allowed for undo, and only if the source object is still missing.
 
-An object that was deleted to erase personal data is never copied, and its copy is deleted as soon as the rewritten
-replacement is in the target. Compliance records are never deleted. The mirror needs no backup key, because encrypted
-objects stay encrypted.
+An object that was deleted to erase personal data is never copied. An existing copy of such an object is deleted as soon
+as the object's rewritten replacement is in the target bucket. Compliance records are never deleted. The mirror needs no
+backup key, because encrypted objects stay encrypted.
 """
 
 from __future__ import annotations
@@ -333,7 +333,7 @@ class BucketMirror:
             yield from marks
 
     def _copy_outdated(self, pairs: Iterable[StatPair], stop: threading.Event | None) -> Iterator[StatPair]:
-        """Yield the pairs, copying in the background what is missing or outdated in the target."""
+        """Yield each (source object, copy) pair, and start a background copy if the copy is missing or outdated."""
         # The pool's queue is unbounded, so the semaphore keeps a large listing from piling up in memory.
         slots = threading.Semaphore(2 * LANES)
         can_replace = not isinstance(self.pair.source, BackupDirectory)  # a directory's files are written once

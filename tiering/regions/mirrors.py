@@ -66,11 +66,13 @@ def _with_owner_guard(regions: RegionConfiguration, pair: BucketPair) -> BucketP
 
 
 class MirrorService(Service):
-    """The `tiering mirror` service: mirrors this region's buckets to all others while this region is the primary.
+    """The `tiering mirror` service, which copies this region's S3 buckets to all other regions.
+
+    The service copies only while this region is the primary.
 
     Args:
-        report: receives error messages.
-        waits: with a single region, wait for another to be configured instead of raising PolicyError.
+        report: A function that receives error messages.
+        waits: Whether to wait for a second region to be configured, instead of raising PolicyError if there is none.
     """
 
     def __init__(self, report: Reporter, *, waits: bool = False) -> None:

@@ -1,7 +1,8 @@
 """Check the privileges and preconditions of a failover before any writes are blocked.
 
-The replication status already shows whether each replica can be promoted. These checks cover the other steps. They
-leave nothing behind except one test object in the witness bucket.
+Whether each replica can be promoted is already part of the replication status, so this module checks only the
+failover's other steps. The checks leave one test object in the witness, the S3 bucket that records which region is the
+primary. They leave nothing else behind.
 """
 
 from __future__ import annotations

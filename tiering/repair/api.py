@@ -1,6 +1,7 @@
-"""Compare a restored backup (the "side copy") with production, and put the chosen rows back.
+"""The entry point of `tiering repair`, which recovers rows that were deleted or changed by mistake.
 
-The command and the flow both do this through `Repair`.
+A backup is restored to a temporary server (the "side copy") and compared with production, and the chosen rows are
+written back. Both the CLI command and the Prefect flow use the class `Repair`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Define the steps of a repair that tables.py and documents.py each implement for their kind of store."""
+"""The interface for comparing a restored backup with production and writing rows back, in `tiering repair`.
+
+tables.py implements the interface for PostgreSQL tables, and documents.py implements it for MongoDB collections.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Repair a collection. Documents are compared and written as raw BSON, and identified by their `_id`."""
+"""Recover a MongoDB collection's deleted or changed documents from a restored backup, for `tiering repair`.
+
+Documents are identified by their `_id`, and are compared and written as raw BSON.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
 """Keep a restored backup (a "side copy") running, so that the next attempt at a repair can reuse it.
 
-Temporary servers last only as long as the process that restored them, so a detached background process, the keeper,
-does the restore. If the keeper is killed, its servers are cleaned up like those of any dead process.
+Temporary servers last only as long as the process that restored them. The restore therefore runs in a detached
+background process, called the keeper. If the keeper is killed, its servers are cleaned up like any other abandoned
+temporary servers.
 
-The keeper describes the servers in a private manifest file, whose modification time is the time at which they are
-removed. A repair locks the manifest while it uses the copy. During that time, only an erasure of personal data removes
-the copy.
+The keeper describes its servers in a private manifest file. The file's modification time is set to the time at which
+the servers are to be removed. A repair locks the manifest while it uses the servers. While the manifest is locked, the
+servers are removed only if an erasure of personal data requires it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Find out, before the first write, what would make the repair of some tables wrong. Production is only read."""
+"""Find the problems that would make `tiering repair` write wrong data to a table, before anything is written.
+
+An example is a key that now belongs to a different row. These checks only read from production.
+"""
 
 from __future__ import annotations
 
@@ -175,7 +178,10 @@ class TableInspection:
                 yield f"{keys} of {table} may have been used again: {evidence}. {_REUSED_HINT}"
 
     def _flag_reused_keys(self, selection: RowSelection, references: Sequence[Reference]) -> str | None:
-        """Flag the rows whose key seems to belong to a different row today. Return why, or None if none was flagged."""
+        """Flag the rows from the backup whose key now seems to belong to a different row in production.
+
+        Return the reason for that suspicion, or None if no row was flagged.
+        """
         shape = selection.shape
         side = self.comparison.side.hot
         for reference in references:

@@ -200,9 +200,11 @@ class TriggerChoice:
 
     @property
     def disabled(self) -> list[Trigger]:
-        """The suppressed triggers that must be explicitly disabled, which requires a lock.
+        """The triggers that the repair must explicitly disable, which requires a lock on their table.
 
-        The setting `tiering.moving` stops the other suppressed triggers, but is not used if any trigger is to fire.
+        Some triggers can be suppressed without a lock, because they do nothing while the session setting
+        `tiering.moving` is on. The repair uses that setting only if no trigger is meant to fire. Otherwise, all
+        suppressed triggers must be disabled.
         """
         return [trigger for trigger in self.suppressed if self.fired or not trigger.skips_moves]
 

@@ -1,7 +1,7 @@
-"""Restore a table's selected rows from a backup, together with their child rows and any missing parents.
+"""Restore a table's selected rows from a backup, together with their child rows and any missing parent rows.
 
-A child row is selected whenever its parent is selected, even if the parent is not missing. Otherwise a repair that was
-killed after it had inserted the parents would never bring their children back.
+Child rows are selected whenever their parent row is selected, even if the parent row still exists in production. This
+lets a second run restore the child rows if the first run was killed after inserting only the parent rows.
 """
 
 from __future__ import annotations

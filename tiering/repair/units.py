@@ -1,4 +1,8 @@
-"""Choose the warm and cold time ranges that a repair reads, and move those it writes to back to the hot tier."""
+"""Handle the time ranges (units) of a dataset that are in the warm or cold tier during `tiering repair`.
+
+This module chooses which of these time ranges the repair must read. A time range that the repair must write to is first
+moved back to the hot tier.
+"""
 
 from __future__ import annotations
 

@@ -79,9 +79,9 @@ class TableWriter:
 
     @cached_property
     def _narrowed_tables(self) -> list[str]:
-        """The tables into which whole rows are inserted, but whose read-back check covers only some columns.
+        """The tables into which the repair inserts whole rows, but in which it then verifies only some columns.
 
-        The check could miss a total that a trigger has changed in another column.
+        If a trigger changes one of the other columns, such as a running total, the verification does not notice.
         """
         return [
             table

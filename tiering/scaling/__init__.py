@@ -1,7 +1,7 @@
-"""Autoscale Redis Cluster masters and PostgreSQL read replicas.
+"""Automatically add and remove Redis Cluster masters and PostgreSQL read replicas as the load changes.
 
-Start with `api.py`. It works on a `ScaledStore` (`store.py`), which `redis.py` and `postgres.py` implement.
-`plan/decide.py` holds the scaling rules.
+Start with `api.py`, which works through the interface `ScaledStore` in `store.py`. `redis.py` and `postgres.py`
+implement that interface, and `plan/decide.py` contains the scaling rules.
 """
 
 from lazy_loader import attach_stub

@@ -1,4 +1,7 @@
-"""Scale PostgreSQL read replicas by CPU use. A node is a replica; the primary does not count."""
+"""Add or remove PostgreSQL read replicas according to CPU use.
+
+For autoscaling, each replica counts as one node. The primary is not counted.
+"""
 
 from __future__ import annotations
 

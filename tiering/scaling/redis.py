@@ -1,4 +1,7 @@
-"""Scale the Redis Cluster by memory use. A node is a master with its replica; the history is kept in Redis."""
+"""Add or remove Redis Cluster masters according to memory use.
+
+For autoscaling, a master and its replica together count as one node. The autoscaler's history is stored in Redis.
+"""
 
 from __future__ import annotations
 

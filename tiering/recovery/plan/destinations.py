@@ -1,8 +1,9 @@
-"""Choose which systems a recovery restores after an incident, and where it restores them to.
+"""Choose which systems a disaster recovery restores, and the destination of each restore.
 
-Files and PostgreSQL are restored to new directories, so they replace nothing. MongoDB and Redis need a running server,
-and are restored to the configured server. After an outage, that happens only if the server is empty, because its data
-is newer than any backup. The S3 buckets are repaired in place, and only if they have lost their data.
+- Files and PostgreSQL are restored to new directories, so no existing data is replaced.
+- MongoDB and Redis need a running server, so they are restored to the configured server. After an outage, such a server
+  is restored only if it is empty, because any data that it still has is newer than the backups.
+- The S3 buckets are repaired in place, and only if they have lost their data.
 """
 
 from __future__ import annotations

@@ -114,9 +114,10 @@ def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, 
 
 
 def _draw_time(windows: Sequence[Window], begins: datetime, ends: datetime, seed: int) -> datetime:
-    """Pick a pseudo-random time, uniformly among the times to which every store can be restored.
+    """Pick a pseudo-random time, uniformly among the times to which every backed-up system can be restored.
 
-    Picking any time and moving it out of a gap would mostly test the edges of an earlier recovery's downtime.
+    A simpler method would pick any time, and shift it to the nearest restorable time. That method would mostly pick the
+    edges of gaps, such as the downtime of an earlier recovery.
     """
     skipped = []
     reach = begins

@@ -1,4 +1,4 @@
-"""Format a drill's report: the objectives, the measurements, the defects and the next actions."""
+"""Format the report of a disaster recovery test: its objectives, measurements, defects and next actions."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Restore a logical backup into a new embedded PostgreSQL server, as part of `tiering rebuild`.
 
-The new databases then take over ownership of the other stores.
+The restored database is then recorded as the owner of the installation's S3 buckets and MongoDB data, which allows
+Tiering to write to them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Restore the lake and files buckets in `tiering rebuild`, including Object Locks that old backups did not record."""
+"""Restore the S3 buckets for Parquet files (the lake) and for file datasets, as part of `tiering rebuild`.
+
+Older backups did not record the objects' S3 Object Lock settings, so this module reapplies those locks from the policy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decide what a rebuild restores to which point, and which of the old settings apply on the new machine."""
+"""Plan `tiering rebuild`, which recreates a whole installation from its backups.
+
+The plan says which systems are restored to which point in time, and which of the old settings still apply on the new
+machine.
+"""
 
 from __future__ import annotations
 

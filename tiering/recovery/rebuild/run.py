@@ -1,4 +1,8 @@
-"""The steps of a rebuild: restore each store, reconcile, take new backups. A journal lets a killed run continue."""
+"""Run the steps of `tiering rebuild`, which recreates a whole installation from its backups.
+
+The steps restore each database and bucket, correct Tiering's metadata to match the restored data, and take new backups.
+Progress is saved in a file, so that an interrupted rebuild can continue.
+"""
 
 from __future__ import annotations
 

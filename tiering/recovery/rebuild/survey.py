@@ -1,4 +1,7 @@
-"""Inspect the backups and this machine, and make the plan of a rebuild. Nothing in the directory is changed."""
+"""Inspect the backups and this machine in order to plan `tiering rebuild`.
+
+This step changes nothing in the installation's directory.
+"""
 
 from __future__ import annotations
 
@@ -311,7 +314,11 @@ def _require_empty_server(backups: StoreBackups, url: SecretStr) -> str:
 
 
 def _app_data_dir(backups: StoreBackups, old_env: Mapping[str, str]) -> Path:
-    """Choose the directory for application data: the configured one, else the old one if empty, else the default."""
+    """Choose the directory into which the application's data files are restored.
+
+    A directory that is set in the environment is used first. Otherwise the old installation's directory is used if it
+    is empty, and otherwise the default directory. Raises HeldError if the chosen directory is not empty.
+    """
     if directory := inherited_environment().get(configuration.APP_DATA):
         if contents := backups.describe_contents(directory):
             raise errors.HeldError(

@@ -1,4 +1,8 @@
-"""Hide from `tiering rebuild` the backups of a later installation, such as empty servers started after the loss."""
+"""Make `tiering rebuild` ignore the backups of a newer installation that used the same backup location.
+
+For example, someone may have started empty servers after the original servers were lost. The backups of those empty
+servers are the newest, but must not be restored.
+"""
 
 from __future__ import annotations
 

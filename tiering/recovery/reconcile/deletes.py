@@ -1,7 +1,8 @@
-"""Reapply deletes and updates after reconciliation has fallen back to an older copy of a table's rows.
+"""Repeat deletes and updates on an older copy of a table's rows that `tiering reconcile` has put back into use.
 
-The older copy may still contain deleted rows and old values. The pending work is read from the audit trail, which was
-written atomically with the fallback, so an interrupted run loses nothing.
+After a restore, the current copy of some rows may be lost, so that an older copy has to be used. The older copy may
+still contain deleted rows and outdated values. The changes to repeat are read from the audit trail. The audit entry is
+written in the same transaction as the switch to the older copy, so an interrupted run loses nothing.
 """
 
 from __future__ import annotations

@@ -413,9 +413,10 @@ class _UnitRepair:
         self.run.replace_unit(unit, record, f"is warm with {plural(count, 'document')}")
 
     def _prefer_later_versions(self) -> None:
-        """Recover the newer versions of warm documents, if the warm collection was restored and the hot one was not.
+        """Recover newer versions of documents after the warm collection, but not the hot collection, was restored.
 
-        They are inserted into the hot collection, which readers prefer, so no document is overwritten.
+        The newer versions come from old copies kept for undo, or from the Parquet file. They are inserted into the hot
+        collection, which readers prefer to the warm collection, so no document is overwritten.
         """
         record = self.record
         if not record or not self.in_warm or not self.run.is_behind(WARM_MONGO) or self.run.is_behind(HOT_MONGO):

@@ -1,6 +1,7 @@
-"""Handle a time range whose Parquet file is lost and has no newer replacement, and count the lost rows.
+"""Handle a time range whose Parquet file is lost and has no newer replacement, for `tiering reconcile`.
 
-Reconciliation falls back to older copies where it can, and reports what they lack.
+An older copy of the time range is put back into use if one exists. The rows that cannot be recovered are counted and
+reported.
 """
 
 from __future__ import annotations

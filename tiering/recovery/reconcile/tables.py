@@ -56,9 +56,9 @@ class TableReconcileRun(ReconcileRun):
 
     @staticmethod
     def exists(stores: Stores, dataset: Dataset) -> bool:
-        """Return whether there is a table to reconcile: it exists, or Tiering knows that it was dropped.
+        """Return whether a dataset's PostgreSQL table exists, or Tiering has recorded that the table was dropped.
 
-        Raise NotFound if the table is otherwise missing, but has files in the lake.
+        Raise NotFound if the table is missing without such a record, although the dataset has Parquet files on S3.
         """
         if is_dropped(stores, dataset):
             return True
@@ -246,7 +246,11 @@ def _repair_cold_unit(run: ReconcileRun, objects: DatasetObjects, begin: datetim
 
 
 def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> bool:
-    """Return whether an unrecorded file can be adopted without overriding the database's version of its rows."""
+    """Return whether a Parquet file that Tiering has no record of can safely become a time range's current copy.
+
+    This is safe if the hot table has no rows in that time range, or if Tiering's metadata tables were installed after
+    the file was written.
+    """
     latest = objects.of_unit(begin)[0]
     with run.transaction() as connection:
         installed_at = read_install_time(connection)

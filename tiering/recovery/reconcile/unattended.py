@@ -1,4 +1,7 @@
-"""Reconcile automatically after a PostgreSQL failover, provided that no rows would be lost or erased."""
+"""Run `tiering reconcile` automatically after a PostgreSQL failover, if no rows would be lost or erased.
+
+Reconciling corrects Tiering's metadata to match the data that survived the failover.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Recover rows that `tiering untier` had returned to the hot store, but that a restore then removed again.
+"""Recover rows that were lost because a restore undid the work of `tiering untier`.
 
-Reconciliation reinstates the warm or cold copy from before the untier.
+`tiering untier` moves rows from the warm or cold tier back to the application's database. If that database is then
+restored to an earlier time, the rows are missing from it. `tiering reconcile` therefore puts the earlier warm or cold
+copy back into use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Inspect a restored PostgreSQL database. Functions that take a connection join its transaction."""
+"""Inspect a restored PostgreSQL database, for example to find out whether it is ready to accept commits.
+
+Functions that take a connection run in the caller's transaction.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The test writes with which a drill checks a restored PostgreSQL, MongoDB or Redis (the built-in probes).
+"""Make test writes to a restored PostgreSQL, MongoDB or Redis server during a disaster recovery test.
 
-They leave no data behind. Most return a summary for the report.
+These writes are the built-in checks (probes), and leave no data behind. Most of the functions return a summary for the
+test's report.
 """
 
 from __future__ import annotations

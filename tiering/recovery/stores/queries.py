@@ -1,7 +1,8 @@
-"""Run the probe queries that the policy file defines on PostgreSQL, MongoDB and Redis. They only read.
+"""Run the policy file's read-only test queries (probes) on PostgreSQL, MongoDB and Redis.
 
-Each function raises BadProbe if the server rejects the query itself, and TimedOut after `limit`. With `is_dry`, the
-server checks the query without reading rows, which is safe on the primary.
+A disaster recovery test uses these queries to check the restored servers. Each function raises BadProbe if the server
+rejects the query itself, and TimedOut if the query takes longer than `limit`. With `is_dry`, the server only validates
+the query and reads no rows, which is safe in production.
 """
 
 from __future__ import annotations

@@ -16,9 +16,10 @@ from tiering.regions.plan.status import DATABASES
 
 
 class PromotionEvent(StrEnum):
-    """An event in the promotion of a failover's first database.
+    """An event that a failover records about the promotion of its first database replica.
 
-    REQUESTED means that a server or its operator software was told to promote. ASKED means that a person was.
+    REQUESTED means that the server or its management software was told to promote the replica. ASKED means that a
+    person was asked to promote the replica.
     """
 
     REQUESTED = "requested"

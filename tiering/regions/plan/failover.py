@@ -1,4 +1,4 @@
-"""Decide whether a region may take over, and what would be lost."""
+"""Decide whether a region may become the primary in a failover, and which data the failover would lose."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Decide how often the mirror lists a bucket.
+"""Decide how often the service that mirrors S3 buckets to other regions lists a bucket's contents.
 
-AWS charges as much for a listing as for a write: 1 USD a month pays for one listing every 13 seconds. All values here
-are in seconds, and `interval` is the setting `mirror_interval_seconds`.
+Listings cost money. AWS charges as much for a listing as for a write, so 1 USD a month pays for one listing every 13
+seconds. All values in this module are in seconds, and `interval` is the setting `mirror_interval_seconds`.
 """
 
 from __future__ import annotations

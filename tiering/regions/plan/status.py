@@ -1,8 +1,9 @@
 """Evaluate the replication status: which region is the primary, each replica's lag, and which regions can take over.
 
-A replica's lag is the age of the oldest heartbeat that it lacks, by the primary's clock. This is correct for idle
-servers, for stores with one heartbeat a minute, and under clock skew. If the primary is unreachable, the lag is the age
-of the replica's newest heartbeat.
+Lag is measured with heartbeats, the timestamped records that Tiering writes to the primary at regular intervals. A
+replica's lag is the age, by the primary's clock, of the oldest heartbeat that has not reached the replica. This measure
+is correct for idle servers, for systems that get only one heartbeat a minute, and under clock skew. If the primary is
+unreachable, the lag is the age of the replica's newest heartbeat.
 """
 
 from __future__ import annotations

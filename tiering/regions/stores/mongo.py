@@ -1,7 +1,7 @@
 """Inspect the members of a MongoDB replica set that are in one region, block their writes, and promote them.
 
-They are the hosts in the region's URL. Each gets a direct connection, because the driver would otherwise route to the
-primary in whichever region that is.
+A region's members are the hosts listed in that region's MongoDB URL. This module connects directly to each member,
+because the driver would otherwise send commands to the primary, which may be in another region.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""The nodes of a Redis Cluster in one region: inspect their role, read their heartbeats, and promote them.
+"""Inspect and promote the nodes of a Redis Cluster that are in one region, and read their heartbeat records.
 
-Replicas in a backup region have `cluster-replica-no-failover yes` ("passive"). That prevents their election, and it
-identifies the region of a node.
+Replicas in a backup region have the setting `cluster-replica-no-failover yes`, and are called passive. The setting
+prevents the cluster from promoting these replicas automatically. Tiering also uses the setting to tell which region a
+node is in.
 """
 
 from __future__ import annotations
@@ -142,10 +143,12 @@ class RegionRedis:
         raise errors.StoreUnavailable("promote", f"{node.host}:{node.port}", cause, "Run the command again.")
 
     def send_to_masters(self, *command: object, only_copied: bool = False) -> None:
-        """Send a command to every master in this region.
+        """Send a command to every Redis master in this region.
 
-        `only_copied`: only to active masters that have a passive replica. After a failover both regions may have the
-        same flag, which makes the other region's masters appear local; this excludes them.
+        With `only_copied`, the command goes only to masters that allow automatic failover and have a replica that does
+        not allow it. Regions are told apart by that setting (`cluster-replica-no-failover`). After a failover, both
+        regions may have the same value, so that the other region's masters appear to be local. `only_copied` excludes
+        those masters.
         """
         for node in self._nodes:
             is_copied = node.node_id in self._copied and not node.is_passive

@@ -1,6 +1,7 @@
-"""Store small write-once records as unencrypted objects, in a bucket that every region can read.
+"""Store the small write-once records that coordinate a failover, in an S3 bucket that every region can read.
 
-The records contain no secrets, and a region that takes over may not have the backup encryption key yet.
+The records are not encrypted, because a region that takes over may not have the backup encryption key yet. They contain
+no secrets.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Reference:
 
     @property
     def parts(self) -> dict[str, object]:
-        """The extra placeholders, about the parent and the foreign key, for the child selection's SQL templates."""
+        """The values of the SQL template placeholders that describe the parent table and the foreign key."""
         return {
             "parent": identifier(self.parent.work_table("selected")),
             "earlier_parent": identifier(self.parent.work_table("earlier")),
@@ -108,13 +108,14 @@ class Reference:
         return self.parent.unchanged_condition("p", names)
 
     def flag_doubtful_parents(self, unique_keys: Sequence[Sequence[str]], derived: Collection[str]) -> int:
-        """Flag parent rows that would receive restored children, although their key may have been reused.
+        """Flag parent rows whose key may have been reused, before restored child rows are attached to them.
 
-        A parent is suspect if its values differ from the backup, ignoring the columns `derived` by triggers. It still
-        counts as the same row if it has kept a timestamp that no other row had, such as its creation time.
+        A parent row is suspect if its values in production differ from the backup. The columns in `derived` are
+        ignored, because triggers compute them. A suspect row is still accepted as the same row if it has kept a
+        timestamp that no other row had, such as its creation time.
 
-        An unchanged unique value or selected child counts as evidence only if no timestamp has changed. A new row can
-        receive both, for example an invoice number and a default child row.
+        An unchanged unique value or an unchanged child row is weaker evidence, and counts only if no timestamp has
+        changed. A new row could have received the same invoice number, for example, or the same default child row.
         """
         shape = self.parent.shape
         other_times: list[sql.Composable] = [sql.SQL("false")]

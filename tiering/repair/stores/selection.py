@@ -198,7 +198,10 @@ class RowSelection:
         return sql.SQL("({})").format(sql.SQL(" AND ").join(tests))
 
     def attaches_condition(self, key: ForeignKey) -> sql.Composed:
-        """Return the SQL condition that row `s` is to be written, and does not refer to its old parent today."""
+        """Return an SQL condition for the rows whose foreign key `key` the repair will set to its value in the backup.
+
+        Rows that already have that value in production do not match. The condition refers to the row by the alias `s`.
+        """
         is_attached = self.unchanged_condition("s", [name for name in key.columns if name in self.shape.compared])
         return sql.SQL("({} AND NOT {})").format(self.writes_condition(key.columns), is_attached)
 
@@ -285,13 +288,19 @@ class RowSelection:
         self.execute(template, state=state, cause=cause)
 
     def doubt_written(self, numbers: Sequence[int]) -> None:
-        """Temporarily mark written rows as missing, so that all tiers are searched for them. See `settle_written`."""
+        """Temporarily mark rows that the repair has written as missing, so that all tiers are searched for them.
+
+        Call `settle_written` after the search, to mark the rows as written again.
+        """
         template = """UPDATE {selected} SET tiering_state = 'missing', tiering_today = NULL
                       WHERE tiering_number = ANY({numbers})"""
         self.execute(template, numbers=list(numbers))
 
     def settle_written(self) -> None:
-        """Mark the rows of `doubt_written` as written again, flagging any not found with the backup's values."""
+        """Mark the rows that `doubt_written` had marked as missing as written again.
+
+        A row is flagged as differing unless the search found it with the same values as in the backup.
+        """
         self.execute(
             """UPDATE {selected} s SET tiering_state = 'written',
                       tiering_finding = CASE WHEN tiering_today IS DISTINCT FROM {digests} THEN 'differs' END
@@ -303,10 +312,11 @@ class RowSelection:
         return bool(self.fetch(f"SELECT FROM {{selected}} s WHERE {_HAS_OTHER_VERSION} LIMIT 1"))
 
     def flag_reissued(self, column: str, position: int, earlier_position: int | None) -> int:
-        """Flag the changed rows whose key was issued again by a restarted sequence, and return their number.
+        """Flag the changed rows whose key a restarted sequence has issued again, and return how many were flagged.
 
-        A sequence in a restored backup is ahead of its true position. A restart is therefore assumed only if a row in
-        the backup had a value above production's current `position`.
+        `position` is the sequence's position in production, and `earlier_position` is its position in the restored
+        backup. A restore leaves a sequence ahead of its true position, so comparing the two positions is not enough. A
+        restart is assumed only if a row in the backup has a value above `position`.
         """
         template = f"""UPDATE {{selected}} s SET tiering_finding = 'reused'
                        WHERE {_HAS_OTHER_VERSION} AND {{column}} <= {{low}}

@@ -142,9 +142,9 @@ def write_rows_back(connection: Connection, plan: WritePlan) -> list[dict[int, R
 
 
 def _claim_rows(connection: Connection, plan: WritePlan) -> tuple[list[dict[int, RowState]], list[list[RowBatch]]]:
-    """Lock the rows to update, and check that nobody has written them since the comparison.
+    """Lock the rows that a repair will update, and check that nobody has changed them since the comparison.
 
-    Return the states that the rows will have after the write, and the steps reduced to the rows to write.
+    Return the state that each row will have after the write, and the plan's steps without the rows that have changed.
     """
     results = []
     due_steps = []

@@ -1,6 +1,7 @@
-"""Plan which Redis Cluster hash slots move after a master is added or removed.
+"""Plan which Redis Cluster hash slots to move after a master is added or removed.
 
-This module balances the number of slots per master. `access/plan/sessions.py` balances them by load.
+The plan gives every master about the same number of slots. To balance the masters by load instead, see
+`access/plan/sessions.py`.
 """
 
 from __future__ import annotations
@@ -10,10 +11,11 @@ from collections.abc import Sequence
 
 
 def plan_slots(owners: Sequence[str], masters: Sequence[str]) -> dict[int, str]:
-    """Return the fewest moves (slot → new master) that spread all slots evenly over `masters`.
+    """Return the fewest moves (slot → new master) that spread all hash slots evenly over `masters`.
 
-    `owners` lists each slot's current master. Masters give away their highest slots, and a slot joins its predecessor
-    where possible. Adjacent slots hold adjacent user ranges, and each master should have few, long runs of them.
+    `owners` lists each slot's current master. A master gives away its highest slots first. Where possible, a slot goes
+    to the master that has the preceding slot. Adjacent slots hold adjacent ranges of users, so each master should have
+    a few long ranges of slots.
     """
     counts = Counter(owners)
     share, remainder = divmod(len(owners), len(masters))

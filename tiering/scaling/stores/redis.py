@@ -1,7 +1,8 @@
-"""Measure the working set of a Redis Cluster, and store the scaler's history in it.
+"""Estimate how much of a Redis Cluster's memory is in active use, and store the autoscaler's history in Redis.
 
-A cache that evicts is always full, so allocated memory does not show the need. The working set is estimated from the
-idle times of sampled keys: a key that was idle for an hour does not count, unless it cannot be evicted.
+A cache that evicts keys is always full, so allocated memory does not show how much memory is needed. The estimate is
+therefore based on the idle times of a sample of keys. A key that has been idle for an hour is not counted, unless Redis
+is not allowed to evict that key.
 """
 
 from __future__ import annotations
