@@ -1,7 +1,8 @@
 """Stop an operation from writing after it has lost a lock, and track whether the operation has written anything.
 
-The storage clients run this check before every PostgreSQL commit and every write to MongoDB or S3, so an operation
-cannot forget it. `lifecycle/operations/` registers the running operations.
+The storage clients check the operation's locks before every PostgreSQL commit and before every write to MongoDB or S3.
+An operation therefore cannot forget the check. `lifecycle/operations/` registers the running operations with this
+module.
 """
 
 from __future__ import annotations

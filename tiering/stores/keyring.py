@@ -1,4 +1,7 @@
-"""The backup keys of `TIERING_BACKUP_KEY`, which encrypt everything in the backup location."""
+"""Manage the keys that encrypt and decrypt everything in the backup repository.
+
+The keys come from the setting `TIERING_BACKUP_KEY`.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Limits on the sizes, counts and nesting that stored data may declare, checked before memory is allocated.
+"""Limits that protect Tiering from damaged or malicious stored data that would use too much memory.
 
-Anyone who can write to a bucket, cache or disk can declare any size there. The limits are well above real data;
-docs/reference/limits.md lists them. Formats that only one store uses are checked by their own readers.
+Stored data declares its own sizes, counts and nesting, and anyone who can write to a bucket, cache or disk can forge
+those values. They are therefore checked before memory is allocated. The limits are far above what real data needs, and
+are listed in docs/reference/limits.md. A format that is specific to one storage system is checked by that format's own
+reader.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Create the clients for all databases and buckets that moves use, from the settings."""
+"""Create, from the settings, the clients for all databases and buckets between which Tiering moves data."""
 
 from __future__ import annotations
 

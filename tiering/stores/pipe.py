@@ -1,6 +1,7 @@
-"""Pipelining: read, process and write batches concurrently, in bounded memory.
+"""Read, process and write batches of rows concurrently, as a pipeline that uses a bounded amount of memory.
 
-Threads suffice, because the drivers, Arrow and our kernels release the GIL.
+The pipeline uses threads. They can run in parallel because the database drivers, Arrow and Tiering's compiled functions
+release the GIL.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ Result = TypeVar("Result")
 
 
 def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
-    """Prefetch one batch per source on background threads. One batch is the limit, to bound memory.
+    """Iterate over the batches of several sources, while background threads fetch the next batch of each source.
 
-    Each source's batches keep their order; the sources are interleaved.
+    Only one batch per source is fetched ahead, to limit memory use. Each source's batches keep their order, but batches
+    of different sources are interleaved.
     """
     with ThreadPoolExecutor(len(sources), thread_name_prefix="read") as pool:
         prefetches = [(iterator, pool.submit(next, iterator, None)) for iterator in map(iter, sources)]

@@ -100,24 +100,24 @@ class ObjectStore(Protocol):
     ) -> None:
         """Store the contents of `file` under a new key.
 
-        Atomic: a partial object is never visible, and an existing object is never replaced. The file is read from
-        position 0 and left at an arbitrary position.
+        The write is atomic: a partial object is never visible, and an existing object is never replaced. The file is
+        read from position 0, and is left at an arbitrary position.
 
-        A retry after a lost response may raise AlreadyExists for its own first attempt. Callers whose keys contain a
-        content hash may treat that as success once `stat` confirms the size.
+        If a response is lost, the retry may raise AlreadyExists because the first attempt succeeded. A caller whose
+        keys contain a content hash may treat that error as success once `stat` confirms the size.
 
         Args:
-            key: relative, without `..`, empty parts or a leading `/`.
-            file: a seekable binary file.
-            size: its length in bytes.
-            sha256: its hash in hex, which the store verifies.
-            locked_until: until then no user, however privileged, can delete or change this version.
+            key: The new object's key. It must not contain `..` or empty parts, or begin with `/`.
+            file: A seekable binary file with the object's contents.
+            size: The file's length in bytes.
+            sha256: The file's SHA-256 hash in hex, which the object store verifies.
+            locked_until: The time until which no user, however privileged, can delete or change this version.
 
         Raises:
-            AlreadyExists: the key exists, whatever its contents.
-            CorruptCopy: the bytes received do not match the size and hash. Nothing was stored.
-            StoreFull: the store is out of space.
-            PermanentError: a lock was requested and the store does not support locks. Nothing was stored.
+            AlreadyExists: The key already exists, whatever its contents.
+            CorruptCopy: The bytes received do not match the size and hash. Nothing was stored.
+            StoreFull: The object store is out of space.
+            PermanentError: A lock was requested, but the object store does not support locks. Nothing was stored.
         """
 
     def open(self, key: str) -> BinaryIO:

@@ -1,4 +1,4 @@
-"""Check the free space of the scratch directory before it is needed."""
+"""Check that the directory for temporary files (the scratch directory) has enough free space before it is used."""
 
 from __future__ import annotations
 

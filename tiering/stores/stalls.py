@@ -1,8 +1,8 @@
-"""Abort database requests that make no progress. This replaces statement and socket timeouts.
+"""Abort database requests that make no progress. Tiering uses this instead of statement and socket timeouts.
 
 A timeout cannot tell whether a silent connection is waiting for hours of healthy work, for a lock, or for a hung
-server. Instead, one thread per process asks the server about each request that has been waiting for a while.
-`postgres/sessions.py` and `mongo/commands.py` implement how to ask and how to abort a request.
+server. One thread per process therefore asks the server about each request that has been waiting for a while.
+`postgres/sessions.py` and `mongo/commands.py` implement the asking and the aborting for each database.
 docs/reference/timeouts.md has the rules.
 """
 

@@ -1,4 +1,7 @@
-"""Temporary directories that are cleaned up even after a kill, by the next process that uses the same prefix."""
+"""Create temporary directories that are cleaned up even if their process is killed.
+
+A directory that a killed process left behind is removed by the next process that uses the same name prefix.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Arrow types and buffers, and validation of untrusted Arrow and Parquet data."""
+"""Helpers for Apache Arrow data: type mappings, buffer access, and validation of untrusted Arrow and Parquet data."""

@@ -1,11 +1,11 @@
 """Apply the updates in MongoDB's oplog to raw BSON documents, keeping untouched fields byte for byte.
 
 Two update formats are supported. MongoDB 5 and later log deltas (`{u, i, d, s<field>}`). MongoDB up to 4.4 logs dotted
-paths (`$set`, `$unset`), and so does SecantusDB (`updatedFields`).
+paths (`$set`, `$unset`). SecantusDB, a MongoDB-compatible server, also logs dotted paths (`updatedFields`).
 
-An update to a missing path is not an error. Documents keep changing while a dump is taken, so a dumped document may be
-newer than the first oplog entries that are replayed on it. Later entries overwrite whatever those entries could not
-update.
+An update to a path that does not exist is not an error. Documents keep changing while a dump is taken, so a dumped
+document may be newer than the first oplog entries that are replayed on it. Any field that these early entries cannot
+update is overwritten by a later entry.
 """
 
 from __future__ import annotations
@@ -276,10 +276,10 @@ class _PathEditor:
 
 
 def _remove_dotted_children(fields: Fields, name: bytes) -> None:
-    """Remove stray fields whose names start with `name` and a dot.
+    """Remove stray fields whose names start with `name` followed by a dot.
 
-    Replaying an oplog entry that is older than the document creates such a field if the parent in the entry's path is
-    missing.
+    Such a field can be left by replaying an oplog entry that is older than the document. This happens when the entry
+    sets a nested field whose parent is missing from the document.
     """
     for child in [child for child in fields if child.startswith(name + b".")]:
         del fields[child]

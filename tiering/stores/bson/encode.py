@@ -1,4 +1,7 @@
-"""Encode new documents as raw BSON. Copied documents are never decoded or encoded; see `batches.py`."""
+"""Encode newly created MongoDB documents as raw BSON.
+
+Documents that Tiering only copies do not pass through this module. They stay raw BSON throughout (see `batches.py`).
+"""
 
 from __future__ import annotations
 

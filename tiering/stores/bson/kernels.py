@@ -1,5 +1,5 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels that locate and convert values in concatenated BSON documents.
+"""Numba-compiled functions that locate and convert values in a buffer of concatenated BSON documents.
 
 Every length is bounds-checked: one that points outside its document is reported as malformed and never followed.
 Source: https://bsonspec.org/spec.html (version 1.1)

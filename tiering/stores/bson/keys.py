@@ -1,7 +1,7 @@
-"""Normalize `_id`s so that values that MongoDB considers equal, such as 7, Long(7) and 7.0, are identical.
+"""Normalize MongoDB `_id` values, so that equal values such as 7, Long(7) and 7.0 have identical bytes.
 
 The normalized form is called the key. A key is itself a BSON value, so a filter can use it to find the document. The
-`_id`s in the documents are not changed.
+`_id`s stored in the documents are not changed.
 
 Source: https://www.mongodb.com/docs/manual/reference/bson-type-comparison-order/
 """

@@ -1,1 +1,1 @@
-"""The cold tier as Iceberg tables. Start with `tables.py`."""
+"""Manage the Iceberg tables that list the cold tier's Parquet files on S3. Start reading with `tables.py`."""

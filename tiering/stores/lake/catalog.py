@@ -208,10 +208,10 @@ def _commit_response(metadata: TableMetadata, location: str) -> CommitTableRespo
 
 
 class _SharingMetadata(TableMetadataV2):
-    """Metadata whose deep copies share the immutable snapshots.
+    """Iceberg table metadata whose deep copies share the snapshot objects instead of copying them.
 
-    pyiceberg copies the metadata several times per commit, and moving ten years of data creates thousands of snapshots
-    in a day.
+    Sharing is safe because snapshots are immutable. It saves time because pyiceberg copies the metadata several times
+    per commit, and a table can have thousands of snapshots after ten years of data have been moved in one day.
     """
 
     def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:

@@ -1,4 +1,7 @@
-"""`LakeFile`, in a module of its own so that using it does not import pyiceberg."""
+"""The data class `LakeFile`, which describes one Parquet file of the cold tier.
+
+The class has its own module so that code can use it without importing pyiceberg.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Iceberg schemas of datasets: types, field ids, partitioning and schema evolution.
+"""Build and evolve the Iceberg schemas of datasets, including their types, field IDs and partitioning.
 
-Every field is optional, even NOT NULL ones: a value that the typed column cannot hold is null there and is stored as
-text in `_exact`.
+Every Iceberg field is optional, even for a column that is NOT NULL in PostgreSQL. The reason is that some PostgreSQL
+values do not fit the Iceberg type. Such a value is stored as null, and its text is saved in the extra column `_exact`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Store named JSON values in the table `tiering.adopted`, grouped by a `platform` name.
+"""Store named JSON values in the PostgreSQL table `tiering.adopted`, grouped by the column `platform`.
 
-The command `tiering adopt`, which takes over an existing application's data, keeps its state there. Other features use
-the table as a cache, each under its own `platform` name. The functions run in the caller's transaction.
+`tiering adopt`, which migrates an existing application's data into Tiering, keeps its state in this table. Other
+features use the table as a cache, each with its own value of `platform`. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

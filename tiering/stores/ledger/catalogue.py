@@ -1,4 +1,7 @@
-"""A copy of the backup catalogue in `tiering.backup`, for SQL queries. The catalogue in the bucket is authoritative."""
+"""Maintain a copy of the list of backups in the PostgreSQL table `tiering.backup`, so that SQL can query it.
+
+The authoritative list is the catalogue in the backup repository.
+"""
 
 from __future__ import annotations
 

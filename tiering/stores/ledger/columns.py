@@ -88,9 +88,10 @@ def identify_columns(connection: Connection, table: str) -> tuple[list[tuple[int
 
 
 def _may_read_control(connection: Connection) -> bool:
-    """Return whether the role may read the cluster's identifier.
+    """Return whether the current role may read the PostgreSQL cluster's identifier.
 
-    A positive answer is cached for the connection, so one transaction fails if the privilege is revoked later.
+    A positive answer is cached for the connection. If the privilege is revoked later, one transaction will therefore
+    fail.
     """
     if connection not in _control_readers and fetch_value(connection, _MAY_READ_CONTROL):
         _control_readers.add(connection)
@@ -294,7 +295,8 @@ def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColu
 def _is_in_primary_key(connection: Connection, table: str, column: str) -> bool:
     """Return whether a column is in the primary key of a table or of one of its partitions.
 
-    Such a column stays NOT NULL. The application's time column may be nullable, but rows without a time never move.
+    Such a column must stay NOT NULL, even if it is the time column and is nullable in the application's table. That is
+    safe, because rows without a time are never moved.
     """
     statement = """SELECT FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(indkey)
                    WHERE indisprimary AND attname = %(column)s AND indrelid IN (

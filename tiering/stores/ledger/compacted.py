@@ -1,9 +1,9 @@
 """Record compacted Parquet files, each of which replaces several small files in an Iceberg table.
 
-The small files remain on S3 as the authoritative copies, and are changed, expired and erased individually. When a small
-file changes, `change_files` puts the other small files back into the Iceberg table and deletes the record of the
-compacted file in the same transaction. The cleanup job later deletes the file itself. The functions run in the caller's
-transaction.
+The small files remain on S3 as the authoritative copies, and are changed, expired and erased individually. When one
+small file changes, the compacted file becomes outdated. `change_files` then puts the other small files back into the
+Iceberg table, and deletes the record of the compacted file in the same transaction. The cleanup job later deletes the
+compacted file from S3. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

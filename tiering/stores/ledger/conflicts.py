@@ -1,8 +1,8 @@
 """Store how many document conflicts each MongoDB collection has, and which conflicts a user has resolved.
 
-A conflict is a newly written document that may not replace the already moved document with the same `_id`. Losing these
-records is safe, because conflicts are found by comparing the documents. In an older installation, the tables may not
-exist yet. The functions run in the caller's transaction.
+A conflict arises when a newly written document has the same `_id` as a document that was moved earlier, and must not
+overwrite it. Losing these records is safe, because conflicts are found by comparing the documents. In an older
+installation, the tables for these records may not exist yet. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Store the minimum and maximum of each key column in a Parquet file, so that searches can skip the file.
 
 The values are stored inside the file's checksum record, `tiering.unit.fingerprint`. Every release of Tiering replaces
-that record when it replaces the file, so the values never describe another file or outlive an erased row. The functions
-run in the caller's transaction.
+that record whenever it replaces the file. The values therefore always describe the current file, and never retain the
+key of a row that was erased. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""The facts that each step of a move saves for the later steps, for `tiering undo`, and for the cleanup job.
+"""Data classes for the details that each step of a move saves in Tiering's metadata.
 
-All facts of a move are stored in one flat JSON object, in the column `tiering.move.details`. Each kind of work has a
-small record for its own keys of that object. To read a record, use an attribute of `MoveRecord`, such as `move.expiry`.
-To write one, pass it to `MoveContext.advance`, which saves only the attributes that you gave to the constructor.
+Later steps of the move, `tiering undo` and the cleanup job read these details. All details of a move are stored in one
+flat JSON object, in the column `tiering.move.details`. Each class here covers the keys that one kind of work uses.
+
+To read details, use an attribute of `MoveRecord`, such as `move.expiry`. To write details, pass an instance of one of
+these classes to `MoveContext.advance`, which saves only the attributes that were given to the constructor.
 """
 
 from __future__ import annotations

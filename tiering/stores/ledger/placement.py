@@ -1,8 +1,8 @@
-"""Store pins, which are decisions to move data earlier or later than the policy says.
+"""Store pins, which are decisions to move data to another tier earlier or later than the policy says.
 
-The table `tiering.pin` has one row per kind of move for each dataset or time range, so at most two rows per time range.
-Rows are updated in place. Expired pins are kept, because the time that data has stayed in its tier is counted from
-them. `lifecycle/plan/placement.py` makes the decisions.
+`lifecycle/plan/placement.py` makes the decisions. The table `tiering.pin` has one row per kind of move for each dataset
+or time range, so a time range has at most two rows. Rows are updated in place. Expired pins are kept, because Tiering
+uses them to calculate how long data has been in its current tier.
 """
 
 from __future__ import annotations

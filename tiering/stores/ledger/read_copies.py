@@ -1,8 +1,8 @@
-"""Record and lock read copies, which are temporary copies of cold data in the warm tier, in `tiering.rehydrated`.
+"""Record and lock read copies, which are temporary copies of cold data in the warm tier.
 
-A read copy is never authoritative. Its time range is still recorded as cold, and any change to the time range drops the
-copy in the same transaction. `maintenance/rehydrate.py` creates the copies. The functions run in the caller's
-transaction.
+The records are in the table `tiering.rehydrated`, and `maintenance/rehydrate.py` creates the copies. A read copy is
+never authoritative: its time range is still recorded as cold. Any change to that time range drops the copy in the same
+transaction. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""SQL on Tiering's metadata tables for code that runs it directly: the asyncpg-based client and the `live` views.
+"""SQL strings for reading Tiering's metadata tables from the Python client and from the `live` views.
 
+These readers run the SQL themselves (the client uses asyncpg), so this module provides strings instead of functions.
 `$1`, `$2` and so on are query parameters. The caller replaces each `{}` with a parameter or a quoted literal.
 """
 

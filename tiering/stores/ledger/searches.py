@@ -1,7 +1,8 @@
-"""Cache the result of searching a table for rows to move, for tables without a B-tree on the time column.
+"""Cache the result of searching a table for rows to move, for tables without a B-tree index on the time column.
 
-Losing a record is safe, because the search is then repeated. The records are stored in `tiering.adopted`, under a
-platform name that no real host can have. Functions join the caller's transaction.
+Losing a cached result is safe, because the search is then repeated. The results are stored in the general-purpose table
+`tiering.adopted`. They use a value of the column `platform` that cannot be confused with a real host name. The
+functions run in the caller's transaction.
 """
 
 from __future__ import annotations

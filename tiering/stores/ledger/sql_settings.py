@@ -1,8 +1,8 @@
 """Record whether a user's SQL is evaluated with the database's time zone and date style, or in UTC.
 
-Releases up to 0.7 used UTC, so an installation without this record keeps UTC. The record is a comment on the table
-`tiering.schema_version`. Every role can read a comment, and it needs no schema migration, which would lock out older
-clients.
+Releases up to 0.7 always used UTC, so an installation without this record keeps using UTC. The record is stored as a
+comment on the table `tiering.schema_version`, for two reasons. Every role can read a comment. A comment also needs no
+schema migration, which would lock out older clients.
 """
 
 from __future__ import annotations

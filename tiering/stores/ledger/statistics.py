@@ -114,9 +114,9 @@ def sum_swept_since(connection: Connection, since: datetime) -> tuple[int, int]:
 
 
 def sum_moved_rows(connection: Connection, since: datetime, except_datasets: list[str]) -> int:
-    """Count the rows that moves may have taken out of a database since `since`.
+    """Count the rows that moves to other tiers may have removed from a database since the time `since`.
 
-    Moves that have advanced since then are counted, except for changes of storage class.
+    Every move that has made progress since that time is counted. Changes of S3 storage class are not counted.
     """
     # A unit's rows leave only once, however many transitions they have passed.
     statement = """

@@ -1,7 +1,7 @@
-"""Record stubs, the placeholders for groups of documents that were moved (trimmed) out of MongoDB.
+"""Record the groups of documents that Tiering's MongoDB proxy (the gateway) has moved out of MongoDB.
 
-Each stub has a manifest that lists its documents. The records are in the PostgreSQL tables `tiering.stub` and
-`tiering.trimmed_collection`.
+Each group is represented by a small record, called a stub, with a manifest that lists the group's documents. This
+module stores the records in the PostgreSQL tables `tiering.stub` and `tiering.trimmed_collection`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Store the state and the sample rows with which Tiering notices that an application has migrated its table's data.
+"""Store the data with which Tiering detects that an application's migration has changed a table's values.
 
-Functions join the caller's transaction.
+For each dataset, this is a state record and a sample of the table's rows. The functions run in the caller's
+transaction.
 """
 
 from __future__ import annotations

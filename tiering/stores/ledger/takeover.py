@@ -1,6 +1,7 @@
-"""Lock a time range (a unit) against moves, and edit its records outside the normal steps of a move.
+"""Lock one time range of a dataset against moves, and edit its metadata outside the normal steps of a move.
 
-Deleting, erasing, undoing, untiering and reconciling use this module. The functions run in the caller's transaction.
+This is needed to delete rows, erase personal data, undo a move, move rows back to the hot tier, and correct the
+metadata after a restore. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Update the ledger's records of trash, the old copies of data that are kept so that a change can be undone.
+"""Update the records of the old copies of data that Tiering keeps so that a change can be undone (the trash).
 
-The sweep (the cleanup job) destroys such copies, and an undo restores them. Both lock the copies' rows first, so a copy
-is never both destroyed and restored. Functions join the caller's transaction.
+The cleanup job destroys such copies, and `tiering undo` restores them. Both lock a copy's record first, so a copy is
+never both destroyed and restored. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

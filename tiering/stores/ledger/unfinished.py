@@ -1,11 +1,12 @@
 """Record which operations, such as deletes, have started but not finished.
 
-Updates, conversions and erasures track their own state. Every other operation gets a row in `tiering.table_evidence`
-while it is unfinished, so that queries need not scan the audit trail. Every reader may select from that table, and a
-row name such as `orders/delete 17` cannot collide with a dataset's name.
+While an operation is unfinished, it has a row in the table `tiering.table_evidence`, so that queries need not scan the
+audit trail. That table is used because every reader may select from it. The row has a name such as `orders/delete 17`,
+which cannot collide with a dataset's name. Updates, conversions and erasures get no such row, because they track their
+own state.
 
-An operation counts as running while a process holds its advisory lock, which PostgreSQL releases when the process dies.
-The functions run in the caller's transaction.
+An operation counts as running while a process holds the operation's advisory lock. PostgreSQL releases the lock when
+the process dies. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

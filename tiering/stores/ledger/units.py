@@ -1,7 +1,10 @@
-"""Read and write Tiering's main metadata tables (the ledger): where each time range is stored, and each move's state.
+"""Read and write Tiering's main metadata tables (the ledger).
 
-Every state change is one `UPDATE … WHERE state = previous AND lease_epoch = mine`, so a repeated or outdated change has
-no effect and is detected. Functions that take a connection run in the caller's transaction.
+These tables record where each time range of a dataset (a unit) is stored, and the state of each move between tiers.
+
+A move's state is changed by a single UPDATE, which matches only if the move is still in the expected state and the
+caller still holds the move's lease (`lease_epoch`). A repeated or outdated change therefore has no effect, and is
+detected. Functions that take a connection run in the caller's transaction.
 """
 
 from __future__ import annotations

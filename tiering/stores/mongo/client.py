@@ -32,9 +32,10 @@ LOGIN_SECONDS = 1.0
 
 
 def mean_document_bytes(collection: Collection[Any]) -> int:
-    """Return the mean document size of a collection; 0 if it is empty or its statistics cannot be read.
+    """Return a collection's mean document size in bytes, or 0 if it is empty or its statistics cannot be read.
 
-    Cursor batches are sized in documents, and a 16 MiB batch takes about 100 MB on its way through the driver.
+    Callers use the size to choose how many documents a cursor fetches at once. That matters because a 16 MiB batch
+    takes about 100 MB of memory in the driver.
     """
     with suppress(OperationFailure):
         return int(collection.database.command("collStats", collection.name).get("avgObjSize", 0))

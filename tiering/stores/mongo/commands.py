@@ -1,7 +1,9 @@
-"""Watch a MongoDB client's commands for progress (`stores/stalls.py`), so that its sockets need no timeout.
+"""Detect MongoDB commands that have stopped making progress, so that the client needs no socket timeout.
 
-Any user may list and kill its own operations. An index is built by a thread of the server, which only a user with the
-privilege `inprog` sees. The driver itself stops waiting for a reply when the server misses a heartbeat.
+This is the MongoDB part of `stores/stalls.py`. It needs no special privileges, because any user may list and kill its
+own operations. Index builds are an exception: they run in a separate server thread, which is visible only to a user
+with the privilege `inprog`. If the server itself stops answering heartbeats, the driver stops waiting for the reply on
+its own.
 """
 
 from __future__ import annotations
@@ -132,7 +134,10 @@ class _WatchedCommand(stalls.WatchedRequest):
         return self._list_operations(is_build, of_all_users=True) or []
 
     def _list_operations(self, condition: dict[str, Any], *, of_all_users: bool) -> list[dict[str, Any]] | None:
-        """List the matching operations of the command's server; None if it refuses, or another server has answered."""
+        """List the operations that match `condition` on the MongoDB server that is running the watched command.
+
+        Return None if the server refuses the request, or if a different server answered.
+        """
         admin = self._client.get_database("admin", read_preference=ReadPreference.PRIMARY, read_concern=ReadConcern())
         pipeline: list[dict[str, Any]] = [
             {"$currentOp": {"allUsers": of_all_users, "localOps": True}},

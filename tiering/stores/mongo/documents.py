@@ -1,8 +1,9 @@
 """Read, write and delete the documents of a MongoDB database as raw BSON, without decoding them.
 
-Requires MongoDB 4.4 or later. On a replica set, deletion uses transactions.
+This requires MongoDB 4.4 or later. On a replica set, documents are deleted in transactions.
 
-The batch modules are imported on use: NumPy and numba take 0.5 s to import, and many callers only query statistics.
+The modules that handle batches of documents are imported only when needed. They load NumPy and Numba, which takes 0.5
+s, and many callers only query statistics.
 """
 
 from __future__ import annotations

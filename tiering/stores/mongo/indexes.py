@@ -78,10 +78,10 @@ def is_legacy(index: Index) -> bool:
 
 
 def find_ambiguous(existing: Sequence[Index]) -> list[Index]:
-    """List the indexes from releases before 0.4.0 that must be replaced because their key is ambiguous.
+    """List the indexes from Tiering releases before 0.4.0 that must be replaced because their key is ambiguous.
 
-    These index the time field alone, or have the same key as another index. Other legacy indexes are kept, because they
-    are as large as the collection.
+    An index is ambiguous if it covers the time field alone, or has the same key as another index. The other indexes
+    from those releases are kept, because they are as large as the collection and so are costly to rebuild.
     """
     keys = [list(index["key"].items()) for index in existing]
     return [

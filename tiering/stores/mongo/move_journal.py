@@ -1,7 +1,8 @@
-"""Record which MongoDB documents a move has copied from a database, and which of them it has removed there.
+"""Record which MongoDB documents a move has copied from a database, and which of them it has then removed.
 
-This journal is stored in the source database, so a removal and its journal entry share one transaction and are restored
-together. Entries contain hashes instead of `_id` values, because an `_id` may be personal data.
+This journal is stored in the database that the documents came from. A removal and its journal entry therefore share one
+transaction, and a restore brings back both or neither. Entries contain hashes instead of `_id` values, because an `_id`
+may be personal data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Open the hot and the warm MongoDB from `Settings`. Importing this module does not import their driver."""
+"""Create the clients for the hot and the warm tier's MongoDB databases from the settings.
+
+Importing this module does not import the MongoDB driver.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""Slow down bulk writes to a replica set, so that its members and the oplog archiver can keep up.
+"""Slow down bulk writes to a MongoDB replica set, so that its members and Tiering's oplog archiver can keep up.
 
-The limits are the same policy keys as for tables: `replica_lag_seconds` and `sweep.wal_budget`.
+The limits come from the policy keys `replica_lag_seconds` and `sweep.wal_budget`, as they do for PostgreSQL tables.
 
-A majority write concern ignores the slowest member and the archiver. Once the oplog has overwritten their position, the
-member needs a full resync, and the archive has a gap. So no reader may fall behind by more than half of the oplog; the
-other half is left for the application's writes.
+A majority write concern is not enough, because it waits for neither the slowest member nor the archiver. If the oplog
+overwrites entries before they are read, the member needs a full resync, and the archive has a gap. Bulk writes
+therefore never let a reader fall behind by more than half of the oplog. The other half is left for the application's
+writes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Find out which documents a TTL index would delete, without inserting them. Read-only."""
+"""Find out which documents a MongoDB TTL index would delete if they were inserted into its collection.
+
+The documents are not actually inserted, and nothing else is written.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Bob Jenkins's 64-bit lookup3 hash as numba kernels: PostgreSQL's `hash_any_extended`, also used for documents."""
+"""A Numba implementation of Bob Jenkins's 64-bit hash function lookup3.
+
+PostgreSQL uses this hash as `hash_any_extended`. Tiering also uses it to hash MongoDB documents.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 # mypy: disallow-untyped-decorators=False
-"""Numba intrinsics: call a C function by address, and read or write raw memory.
+"""Low-level helpers (intrinsics) that let Numba-compiled code call a C function and read or write raw memory.
 
-Kernels receive addresses as plain int64 arguments, which keeps them cacheable on disk. This assumes a 64-bit
-little-endian machine (x86-64, arm64), as the wheels of numba and psycopg2 do.
+The compiled functions receive addresses as plain int64 arguments, so that Numba can cache their machine code on disk.
+This assumes a 64-bit little-endian machine (x86-64 or arm64), as the wheels of Numba and psycopg2 do.
 """
 
 from __future__ import annotations

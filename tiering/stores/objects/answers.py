@@ -1,6 +1,6 @@
-"""Inspect the S3 response behind an error that `map_errors` raised.
+"""Read details of the S3 response that caused an error, after `map_errors` has translated that error.
 
-This module does not import botocore, because most commands import it.
+Most commands import this module, so it avoids importing botocore, which loads slowly.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Change the storage class of objects, and request restores of archived ones.
+"""Change the storage class of S3 objects, and request that archived objects be made readable again.
 
-Does not wait for a restore, which takes hours; callers poll.
+Restoring an archived object takes hours, so this module does not wait for it. Callers poll the restore's status.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Adapt a botocore client to stores other than Amazon's: their create-only headers, Content-MD5 and `Retry-After`."""
+"""Adapt a botocore client to S3-compatible services other than Amazon S3.
+
+These services differ in the headers that prevent an overwrite, in their need for Content-MD5, and in their use of
+`Retry-After`.
+"""
 
 from __future__ import annotations
 

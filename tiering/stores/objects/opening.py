@@ -1,4 +1,8 @@
-"""Create S3 bucket clients from the settings. These clients do not check who owns the bucket before they write."""
+"""Create S3 bucket clients from the settings.
+
+These clients write without first checking that this installation owns the bucket. `stores/owner/` implements that
+check.
+"""
 
 from __future__ import annotations
 

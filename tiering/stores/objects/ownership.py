@@ -1,6 +1,7 @@
-"""Check the owner of a bucket in another region before data is sent there.
+"""Check that an S3 bucket in another region belongs to the user's cloud account before data is sent to it.
 
-Cloud providers share bucket names between accounts, so a default name such as `tiering-lake` may be a stranger's.
+All accounts of a cloud provider share one namespace of bucket names. A bucket with a default name such as
+`tiering-lake` may therefore belong to a stranger.
 """
 
 from __future__ import annotations

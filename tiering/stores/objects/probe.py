@@ -1,4 +1,7 @@
-"""Probe the S3 features that Tiering relies on, which compatible stores may refuse or silently ignore."""
+"""Test that an object storage service supports the S3 features that Tiering relies on.
+
+An S3-compatible service may reject such a feature, or silently ignore it.
+"""
 
 from __future__ import annotations
 

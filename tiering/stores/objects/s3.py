@@ -1,6 +1,6 @@
-"""The object store on S3 or a compatible server, through botocore.
+"""Read, write and delete objects on Amazon S3 or a compatible server, using botocore.
 
-Never creates a bucket implicitly, caches objects, or deletes anything but the given keys.
+This module never creates a bucket implicitly, never caches objects, and deletes only the keys that it is given.
 """
 
 from __future__ import annotations
@@ -117,22 +117,26 @@ class S3Objects(ClassedBucket):
         self._put_in_class(storage_class, key, file, size, sha256, {"Metadata": {"sha256": sha256}} | lock, _IF_ABSENT)
 
     def copy_to(self, target: Bucket, key: str, file: IO[bytes], *, over: bool = False) -> int:
-        """Copy an object to another bucket with its headers, metadata, lock and, if the target has it, storage class.
+        """Copy an object to another bucket, preserving its headers, metadata and Object Lock.
+
+        The storage class is preserved too, if the target supports it.
 
         Args:
-            target: may be on another server. It needs Object Lock if the object is locked.
-            key: the object's key in both buckets.
-            file: an empty file to buffer the object in.
-            over: add a new version on top of the target's existing object, which is kept as an older version.
+            target: The destination bucket, which may be on another server. It needs Object Lock if the object is
+                locked.
+            key: The object's key, which is the same in both buckets.
+            file: An empty file in which the object is buffered.
+            over: Whether to write even if the key exists in the target. The existing object is kept as an older
+                version.
 
         Returns:
-            The object's size.
+            The object's size in bytes.
 
         Raises:
-            AlreadyExists: the target already has this key.
-            CorruptCopy: the bytes differ from those originally stored, or changed in transit.
-            NotFound: the object no longer exists.
-            PermanentError: `over` is set and the target is unversioned, so data would be lost.
+            AlreadyExists: The target already has this key.
+            CorruptCopy: The bytes differ from those originally stored, or changed in transit.
+            NotFound: The object no longer exists in the source bucket.
+            PermanentError: `over` is set and the target is unversioned, so the existing object would be lost.
         """
         if over and not target.is_versioned():
             hint = "Enable versioning on the bucket, or write the objects under new names."

@@ -1,4 +1,7 @@
-"""Object versions and locks, and deletion of all versions of an object. A lock cannot be removed or shortened."""
+"""Work with the versions of S3 objects: list them, handle their Object Locks, and delete them permanently.
+
+An Object Lock cannot be removed or shortened.
+"""
 
 from __future__ import annotations
 
@@ -190,17 +193,17 @@ class VersionedBucket(S3Bucket, ObjectStore):
             raise self._refusal_error("delete", *refusals[0])
 
     def delete_expired(self, key: str, etag: str, before: datetime) -> None:
-        """Delete all versions of an expired object. If the key was overwritten since, delete only expired versions.
+        """Delete all versions of an expired S3 object, but keep any newer object that was written to the same key.
 
-        Deleting by version id protects anything written to this key from now on.
+        Versions are deleted by their IDs, so an object that is written during this call is safe too.
 
         Args:
-            key: the object's key; it may no longer exist.
-            etag: the expired object's ETag, from `stat`.
-            before: if the object has been overwritten, versions older than this are deleted too.
+            key: The object's key. The object may no longer exist.
+            etag: The expired object's ETag, as returned by `stat`.
+            before: If the key has been overwritten, earlier versions from before this time are deleted too.
 
         Raises:
-            ObjectLocked: a version is locked; the others are deleted.
+            ObjectLocked: A version is locked. The other versions are still deleted.
         """
         versions = list(self.versions_of(key))
         if not versions:

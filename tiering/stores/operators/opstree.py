@@ -1,6 +1,7 @@
-"""Resize a Redis cluster that Opstree's Kubernetes operator manages. This has not been tested with the real operator.
+"""Resize a Redis Cluster that is managed by Opstree's Kubernetes operator.
 
-The autoscaler never removes nodes, because the operator deletes a master's pod even if its slots were not moved.
+The autoscaler never removes nodes from such a cluster, because the operator deletes a master's pod even if the master's
+hash slots were not moved. This code has not been tested with the real operator.
 
 Source: api/rediscluster/v1beta2 of https://github.com/OT-CONTAINER-KIT/redis-operator.
 """

@@ -1,4 +1,8 @@
-"""The interfaces of an operator: a program or cloud service that manages servers and would undo direct changes."""
+"""The interfaces through which Tiering asks an operator to promote or resize database servers.
+
+An operator is a program or cloud service that manages the servers, such as Patroni or Amazon Aurora. Tiering must go
+through the operator, because the operator would undo changes made directly on the servers.
+"""
 
 from __future__ import annotations
 

@@ -190,11 +190,11 @@ class Ownership:
         return all(outcomes)
 
     def _forfeit_recovery(self, facts: LedgerFacts, claim: OwnerClaim) -> None:
-        """Revoke a recovered database's right to take over automatically, because the original is still running.
+        """Prevent a recovered database from automatically taking ownership of the buckets and MongoDB data.
 
-        This is done by recording the recovery's ID as used.
-
-        Otherwise the recovered database would take over as soon as the original is down, even for a restart.
+        This is called when the original database turns out to be still running. Otherwise the recovered database would
+        take over as soon as the original is down, even for a restart. The right to take over is revoked by recording
+        the recovery's ID as already used.
         """
         original = replace(claim.database, recovery_id=facts.database.recovery_id)
         ledger.record_claim(self.warm, replace(claim, database=original), facts.claim)

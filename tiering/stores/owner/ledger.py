@@ -1,4 +1,7 @@
-"""Identify the PostgreSQL database, and read and write its copy of the record of who owns the buckets and MongoDB."""
+"""Read a PostgreSQL database's identity, and read and write the ownership record that is stored in it.
+
+The record says which PostgreSQL database owns the installation's S3 buckets and MongoDB data.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Write the cold tier's sorted Parquet files using limited memory, and read them back for verification.
 
-If the sort key is unique and the pyarrow version is the same, the same rows produce the same bytes, whatever their
-input order.
+The output is reproducible: the same rows produce the same bytes, whatever their input order. This requires a unique
+sort key and the same version of pyarrow.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""A faster external sort for the common case: fixed-width rows whose first sort column is dictionary-encoded text.
+"""A fast way to sort more rows than fit in memory, for a common kind of table.
 
-`sort.py` tries this first. In this module, a word is a distinct text value, and its code is its index in the
-dictionary. A run is a batch of rows that is written to a temporary file.
+It applies to fixed-width rows whose first sort column is dictionary-encoded text. `sort.py` tries this method before
+its general method. In this module, a *word* is a distinct text value of that column, and its *code* is its index in the
+dictionary. A *run* is a batch of rows that is written to a temporary file.
 
 Each run is written column by column, with its rows ordered by the first sort column. The rows of neighboring words
-therefore form one contiguous range in every run. These ranges are read together and sorted once by the remaining sort
+therefore form one contiguous range in every run. These ranges are read together, and sorted once by the remaining sort
 columns. Design decision 28 in `docs/decisions/` has the measurements.
 """
 

@@ -1,9 +1,11 @@
 """Sort Arrow batches that may not fit in memory, by writing sorted runs to disk and merging them.
 
-Repetitive text is held as indices (codes) into one dictionary per column. `SortedRows.slices` yields tables with these
-indices. `decode` then gives each row group a sorted dictionary of only its own values, so that the same rows produce
-the same bytes in any input order. Memory is budgeted by the decoded size of the values, because a dictionary can
-overflow at any time.
+Repetitive text is dictionary-encoded during the sort, with one dictionary per column. `SortedRows.slices` yields tables
+that contain the dictionary indices (codes). `decode` then gives each Parquet row group a sorted dictionary of only the
+values in that group, so that the same rows produce the same bytes in any input order.
+
+The memory budget counts text at its decoded size, because a column falls back to plain text whenever its dictionary
+grows too large.
 """
 
 from __future__ import annotations

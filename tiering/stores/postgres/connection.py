@@ -330,7 +330,10 @@ class Postgres:
 
     @contextlib.contextmanager
     def session(self, operation: str, subject: str) -> Iterator[Connection]:
-        """Lend a connection in autocommit mode, for advisory locks that end with the body or with this process."""
+        """Yield a connection in autocommit mode, on which the caller can take session-level advisory locks.
+
+        The locks are released when the `with` block ends, or when this process dies.
+        """
         with map_errors(operation, subject), self._pool.borrow_for_session(self._hold_session) as connection:
             try:
                 yield connection

@@ -1,8 +1,9 @@
-"""Encode the Python client's rows in COPY's text format. The same bytes go to its local journal and to the table.
+"""Encode the rows that an application writes through Tiering's Python client in PostgreSQL's COPY text format.
 
-Moves use the binary format, but an application's rows arrive as Python values in small batches, where text is faster. A
-row with eleven columns takes 1.3 µs as text, and 8 µs with asyncpg's binary COPY. Checking value ranges, lengths and
-NULLs is left to the server.
+The client writes the same bytes to its local journal and to the table. Moves between tiers use the binary format
+instead. Text is faster here, because an application's rows arrive as Python values in small batches: a row with eleven
+columns takes 1.3 µs as text, and 8 µs with asyncpg's binary COPY. Checking value ranges, lengths and NULLs is left to
+the server.
 """
 
 from __future__ import annotations

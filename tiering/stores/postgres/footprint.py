@@ -1,6 +1,7 @@
-"""Detect or prevent side effects of Tiering's schemas and tables on publications and on `search_path`.
+"""Detect or prevent unwanted effects of Tiering's own schemas and tables on the application's database.
 
-Functions join the caller's transaction.
+For example, a logical replication publication could automatically include Tiering's tables, or the schema `tiering`
+could end up on a role's `search_path`. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

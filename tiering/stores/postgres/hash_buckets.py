@@ -27,11 +27,12 @@ _BUCKETS = "pg_temp.tiering_buckets"
 def map_buckets(
     split: SplitRelation, grouped: Sequence[str], kept: Sequence[str], read: ReadBucket[Result]
 ) -> list[Result]:
-    """Call `read` on each part of a relation. Rows that are equal in the `grouped` columns are in the same part.
+    """Split a relation into parts, call `read` on each part, and return the results.
 
-    A small relation is a single part. For a large relation, the `grouped` and `kept` columns are copied to a temporary
-    table, which writes no WAL. `read` receives a connection, the part, and the part's column names. An empty list of
-    names means all columns.
+    Rows that are equal in the `grouped` columns are always in the same part. A small relation is a single part. For a
+    large relation, the `grouped` and `kept` columns are first copied to a temporary table, which writes no WAL.
+
+    `read` receives a connection, the part, and the part's column names. An empty list of names means all columns.
     """
     if len(split.pieces) > PIECES_PER_BUCKET:
         try:

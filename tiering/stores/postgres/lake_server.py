@@ -1,11 +1,12 @@
 """Set up the postgres_fdw server and credentials with which PostgreSQL reads cold rows from S3.
 
 PostgreSQL gets these rows from the lake service, a small Tiering server that reads the Parquet files. The only copy of
-the password is in the user mapping. The service reads it from there, so it stays valid after restores and failovers.
+the service's password is in PostgreSQL's user mapping. The service reads the password from that mapping, so the
+password stays valid after restores and failovers.
 
-Members of `pg_read_all_data` can also read the password, and call the functions that the views call. Each request
-therefore needs the dataset's token too. Row-level security hides the token from that role, and a view reads it with the
-view owner's privileges.
+The password alone is not enough to protect the data, because members of `pg_read_all_data` can read it and can call the
+functions that Tiering's views call. Each request must therefore also carry a secret token for its dataset. Row-level
+security hides the tokens from `pg_read_all_data`, and a view reads its token with the privileges of the view's owner.
 """
 
 from __future__ import annotations

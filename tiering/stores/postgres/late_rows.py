@@ -1,9 +1,9 @@
 """Move rows out of or back into a table's default partition, without triggers or logical replication noticing.
 
-The default partition, called the late partition here, receives rows that are written after their time range was moved.
-Triggers and logical decoding (subscribers, Debezium) would see such a move as a DELETE and an INSERT into an unknown
-table. Triggers are therefore disabled meanwhile, and if a logical replication slot exists, the tables are temporarily
-unlogged. The functions run in the caller's transaction.
+The default partition, called the late partition here, receives rows that are written after their time range was moved
+to another tier. When Tiering transfers these rows, triggers and logical decoding clients (subscribers, Debezium) would
+see a DELETE, and an INSERT into an unknown table. Triggers are therefore disabled during the transfer. If a logical
+replication slot exists, the tables are also made unlogged temporarily. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

@@ -163,9 +163,10 @@ class PingedConnection(Connection):
 
     @contextmanager
     def _copying(self) -> Iterator[None]:
-        """Disable the session's idle timeouts during a COPY, so that only the watchdog detects a silent client.
+        """Disable the session's idle timeouts during a COPY, so that only the watchdog detects an unresponsive client.
 
-        A connection that reads slowly cannot be pinged, even after the server has sent every row.
+        Pings normally keep those timeouts from expiring. A connection cannot be pinged while the client is still
+        reading the COPY's data, even if the server has already sent every row.
         """
         with self._ping_lock:
             Cursor(self).execute(_select_limit(0))

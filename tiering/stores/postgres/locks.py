@@ -1,8 +1,8 @@
 """Lock a partitioned table exclusively while its partitions change, blocking the application as briefly as possible.
 
-ATTACH PARTITION itself needs only a weaker lock, but a running statement keeps the set of partitions that it started
-with. An INSERT would be routed to the default partition and rejected there. A SELECT, UPDATE or DELETE would miss the
-moved rows.
+ATTACH PARTITION itself needs only a weaker lock. The exclusive lock is needed because a statement that is already
+running keeps using the set of partitions that it started with. A concurrent INSERT would be routed to the default
+partition and rejected there, and a concurrent SELECT, UPDATE or DELETE would miss the moved rows.
 """
 
 from __future__ import annotations
@@ -26,13 +26,14 @@ BRIEF_MS = 40
 
 
 def lock_exclusively(connection: Connection, *tables: str) -> None:
-    """Take ACCESS EXCLUSIVE locks until the caller's transaction ends. Partitions are not locked with their parent.
+    """Take ACCESS EXCLUSIVE locks on tables, but not on their partitions, until the caller's transaction ends.
 
-    Queueing for this lock blocks all later statements. So this first waits, outside the queue, for the transactions
-    that currently use the tables: a long one then delays only the caller.
+    A session that is queueing for such a lock blocks all later statements on the table. This function therefore first
+    waits, without queueing, for the transactions that currently use the tables. A long transaction then delays only the
+    caller.
 
     Raises:
-        CommitConflict: such a transaction did not end in time.
+        CommitConflict: A transaction that uses one of the tables did not end in time.
     """
     limit_blocking(connection)
     _await_holders(connection, tables, time.monotonic() + LOCK_TIMEOUT_MS / 1000)

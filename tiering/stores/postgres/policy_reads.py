@@ -1,6 +1,7 @@
-"""Find the tiered tables that a row-level security policy reads: itself, or through views, functions and policies.
+"""Find out whether a PostgreSQL row-level security policy reads a table whose rows Tiering moves.
 
-The catalog has no dependencies for a function whose body is a string, so each name in such a body counts as a use.
+The policy may read the table directly, or through views, functions and other policies. PostgreSQL records no
+dependencies for a function whose body is a string, so every name in such a body is assumed to be a reference.
 """
 
 from __future__ import annotations

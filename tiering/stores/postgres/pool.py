@@ -79,9 +79,10 @@ class ConnectionPool:
         return self._lend(lambda connection, _: self._is_young(connection) and _ping(connection, _IS_WRITABLE))
 
     def borrow_for_session(self, prepare: Callable[[Connection], None]) -> AbstractContextManager[Connection]:
-        """Lend a recently opened connection on which `prepare` has succeeded.
+        """Lend a recently opened connection, after successfully calling `prepare` on that connection.
 
-        It does not count towards the pool's limit, because its holder borrows further connections.
+        The connection does not count towards the pool's size limit, because the caller borrows further connections
+        while holding it.
         """
 
         def is_usable(connection: Connection, _: float) -> bool:

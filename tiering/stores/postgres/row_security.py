@@ -1,4 +1,7 @@
-"""Read the row-level security of the application's table. PostgreSQL does not apply it to partitions or moved rows.
+"""Read the row-level security settings and policies of the application's table.
+
+Tiering needs these because PostgreSQL does not apply a table's policies to direct reads of its partitions, or to rows
+that were moved out of the table.
 
 Source: https://www.postgresql.org/docs/current/ddl-rowsecurity.html
 """

@@ -1,10 +1,11 @@
 """A watchdog that runs inside PostgreSQL and terminates stuck Tiering sessions that no timeout can end.
 
-The watchdog is a long-running statement on a second connection.
+The watchdog is a long-running SQL statement on a second connection. It is needed in two cases:
 
-A backend that waits for its client in mid-COPY ignores `statement_timeout` and `transaction_timeout`, and obeys only
-`pg_terminate_backend` (`ProcessClientReadInterrupt` and `ProcessClientWriteInterrupt` in postgres.c). pg_dump and
-pg_repack need their idle timeouts off.
+- A backend that is waiting for its client during a COPY ignores `statement_timeout` and `transaction_timeout`, and
+  obeys only `pg_terminate_backend`. See `ProcessClientReadInterrupt` and `ProcessClientWriteInterrupt` in PostgreSQL's
+  postgres.c.
+- The sessions of pg_dump and pg_repack must run with their idle timeouts turned off.
 """
 
 from __future__ import annotations

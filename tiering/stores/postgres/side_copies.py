@@ -1,8 +1,8 @@
 """Let an erasure of personal data remove the restored databases that `tiering repair` keeps, on any machine.
 
-A process that keeps such a database (a side copy) holds a shared advisory lock in the metadata database. It removes its
-copy when another session waits for the lock, or when it loses the lock. A session that gets the lock exclusively
-therefore knows that no connected process still keeps a copy.
+A process that keeps such a database (a side copy) holds a shared advisory lock in Tiering's metadata database. The
+process removes its side copy when another session waits for that lock, or when the process loses the lock. Once the
+erasure has acquired the lock exclusively, no connected process can still have a side copy.
 """
 
 from __future__ import annotations

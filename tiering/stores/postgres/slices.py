@@ -1,12 +1,13 @@
 """Manage the foreign tables through which PostgreSQL reads cold rows from S3, for datasets with `cold_rows: read`.
 
-Each such dataset has a partitioned table, whose partitions (slices) are postgres_fdw tables served by Tiering's lake
-service. Their columns are domains, because postgres_fdw never pushes down a condition on a domain, so PostgreSQL
-evaluates all conditions itself.
+Each such dataset has a partitioned table whose partitions, called slices, are postgres_fdw foreign tables. The slices
+get their rows from the lake service, a small Tiering server that reads the Parquet files. Their columns have domain
+types, because postgres_fdw never sends a condition on a domain to the remote server. PostgreSQL therefore evaluates all
+conditions itself.
 
-A second, empty table (the probe) has plain column types, so conditions on it do reach the service. A view scans the
-probe first, which tells the service what data it may skip. A trigger on Tiering's metadata keeps the partitions of both
-tables up to date (`cold_rows.sql`). The functions run in the caller's transaction.
+A second, empty table, called the probe, has plain column types, so conditions on the probe do reach the service. The
+dataset's view scans the probe first, which tells the service what data it may skip. A trigger on Tiering's metadata
+keeps the partitions of both tables up to date (`cold_rows.sql`). The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

@@ -188,9 +188,10 @@ def match_replicas(patterns: str, streaming: Sequence[Sequence[str]]) -> list[Re
 
 
 def last_record_end(position: int) -> int:
-    """Return the LSN at which the last WAL record ends, given the next one's start. A page header can lie between.
+    """Return the LSN at which the last WAL record ends, given the LSN at which the next record will start.
 
-    Page headers have 24 bytes, or 40 at the start of a segment. Source: PostgreSQL's xlog_internal.h.
+    The two LSNs differ if a WAL page header lies between them. A page header has 24 bytes, or 40 at the start of a
+    segment. Source: PostgreSQL's xlog_internal.h.
     """
     page_offset = position % PAGE_BYTES
     return position - page_offset if page_offset in HEADER_BYTES else position

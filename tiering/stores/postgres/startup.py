@@ -1,8 +1,9 @@
 """Open a PostgreSQL session with the given settings, directly or through a connection pooler in session mode.
 
-The settings are sent as startup options. If a pooler rejects or ignores those, they are applied after login, but only
-once the pooler has shown that it keeps one backend per client. Otherwise, Tiering's session locks would protect
-nothing, and its settings would leak into the application's transactions.
+The settings are sent as startup options. If a pooler rejects or ignores startup options, the settings are applied after
+login instead. Before that, this module verifies that the pooler gives each client its own backend. With a shared
+backend, Tiering's session locks would protect nothing, and Tiering's settings would leak into the application's
+transactions.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""Run a user's SQL, or a table's constraints, with the database's own time zone and date style instead of Tiering's.
+"""Run a user's SQL, or a table's constraints, with the database's own time zone and date style.
 
-Tiering's sessions use UTC, so that a value is printed the same way everywhere. Put only the statement that needs the
-other settings inside the `with` blocks of this module, and fetch no dates or definitions there. Under a date style such
-as `SQL, DMY`, the server prints Shanghai's zone as `CST`, which it may read back as Chicago's.
+Tiering's sessions normally use UTC, so that a value is printed the same way everywhere. The context managers in this
+module switch the settings temporarily.
+
+Put only the statement that needs the database's settings inside such a `with` block. Do not fetch dates or object
+definitions there, because their text can be ambiguous. For example, under the date style `SQL, DMY`, the server prints
+Shanghai's time zone as `CST`, which it may read back as Chicago's time zone.
 
 The functions run in the caller's transaction.
 """

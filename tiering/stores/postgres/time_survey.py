@@ -137,10 +137,11 @@ def find_large_table(
 
 
 def estimate_newest(connection: Connection, name: str, dataset: Dataset) -> tuple[datetime, LargeTable] | None:
-    """Estimate the time of a table's newest row; None if the table should be queried instead.
+    """Estimate the time of a table's newest row, or return None if the caller should query the table instead.
 
-    The newest partition of a large table is estimated even if that partition is small, because reading it at every poll
-    adds up. For a small table, an estimate is returned only if it is practically exact.
+    For a large partitioned table, an estimate is used even if the newest partition is small, because reading that
+    partition at every poll of the monitor would be costly. For a small table, an estimate is returned only if it is
+    practically exact.
     """
     table = find_large_table(connection, name, dataset, TINY_PAGES_MAX)
     if table is None or not table.is_unordered:

@@ -1,8 +1,9 @@
-"""Build SQL expressions on a dataset's time column, whatever its type (model/time_axis.py).
+"""Build SQL expressions and conditions on a dataset's time column, whatever the column's type.
 
-Conditions convert the bounds and not the column, so they use indexes and prune partitions. They contain literals
-instead of parameters, because a column name may contain %. Where `dataset` may be a string, that string is the name of
-a timestamptz column.
+model/time_axis.py defines the supported types. A condition converts its bounds instead of the column, so that
+PostgreSQL can use indexes and prune partitions. The SQL contains literals instead of parameters, because a `%` in a
+column name would be mistaken for a placeholder. Some functions accept a string as their `dataset` argument. That string
+is the name of a timestamptz column.
 """
 
 from __future__ import annotations
@@ -87,9 +88,10 @@ def trigger_time(dataset: Dataset, kind: Kind, row: str) -> sql.Composed:
 
 
 def period_start(value: sql.Composable, dataset: Dataset, edges: Sequence[datetime] = ()) -> sql.Composed:
-    """Return SQL that truncates a value of the time column to the start of its hour or day.
+    """Return SQL that rounds a value of the time column down to the start of its hour or day.
 
-    If any of the sorted `edges` lie between that start and the value, the latest such edge is returned instead.
+    `edges` is a sorted list of additional boundaries. If a boundary lies between the start of the hour or day and the
+    value, the SQL returns the latest such boundary instead.
     """
     time = as_timestamptz(dataset, value)
     start = sql.SQL("date_trunc({}, {}, 'UTC')").format(sql.Literal("hour" if dataset.unit.hours else "day"), time)

@@ -1,6 +1,7 @@
-"""Create and replace the live views, which show a dataset's rows across tiers, and the marker tables that they use.
+"""Create and replace the PostgreSQL views `live.<dataset>`, which show a dataset's rows across tiers.
 
-Marker tables never have rows. The functions run in the caller's transaction.
+This module also creates the marker tables that the views use. A marker table never has rows. A trigger on Tiering's
+metadata tables maintains its partitions. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

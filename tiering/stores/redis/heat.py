@@ -1,16 +1,16 @@
 """Count in Redis how often data is read, with counters that decay exponentially so that recent reads weigh most.
 
-Time is divided into epochs of `EPOCH_HALF_LIVES` half-lives. There is one Redis hash per dataset and epoch. Its fields
-are the time when counting began (`since`), and counters for the dataset, each of its units (time ranges) and each
-symbol.
+lifecycle/plan/placement.py uses the counters to choose tiers by usage. If the counters are lost, that code changes
+nothing, and no data is lost.
+
+Time is divided into epochs, each `EPOCH_HALF_LIVES` half-lives long. There is one Redis hash per dataset and epoch. The
+hash holds the time when counting began (`since`), and one counter each for the dataset, for each of its time ranges
+(units) and for each symbol.
 
 A counter is the sum of weight * 2^((t - epoch start) / half-life). With this "forward decay", counting is a single
 atomic addition, which works in any order and needs no read first. Reading scales the sum back to the requested time.
-Epochs before the previous one weigh 2^-32 or less, and are left to expire by their TTL. The TTL and `FIELDS_MAX`
+Epochs before the previous epoch weigh 2^-32 or less, and are left to expire by their TTL. The TTL and `FIELDS_MAX`
 together limit the memory used.
-
-Losing the counters loses no data. The code that chooses tiers by usage (lifecycle/plan/placement.py) then changes
-nothing.
 
 Source: Cormode, Shkapenyuk, Srivastava, Xu: "Forward Decay", ICDE 2009.
 """

@@ -1,8 +1,9 @@
-"""Buffer the log of cache reads in a Redis stream until it is collected. Each client adds one entry per minute.
+"""Buffer a log of the clients' cache reads in a Redis stream until the log is collected.
 
-An entry counts reads by key and reader. It is encoded in msgpack, which cannot carry code. The stream is trimmed to
-`ENTRIES_MAX` entries, and losing it only costs training data for the model that preloads the cache. A reader is
-identified by a random number, which only the Redis key `reader:{user_id}` links to a user.
+The log is training data for the model that predicts what to preload into the cache. Losing the log has no other effect.
+Each client adds one entry per minute, which counts the reads by cache key and reader. Entries are encoded in msgpack,
+which cannot carry code, and the stream is trimmed to `ENTRIES_MAX` entries. A reader is identified by a random number.
+Only the Redis key `reader:{user_id}` links that number to a user.
 """
 
 from __future__ import annotations
@@ -46,11 +47,13 @@ _UNPACKED_BYTES_MAX = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class MinuteOfReads:
-    """One client's reads in one minute, as columns of equal length.
+    """The cache reads that one client made in one minute.
+
+    `keys`, `readers` and `counts` are parallel tuples that say how often each reader read each cache key.
 
     Attributes:
-        entry: the stream entry ID, which is ordered by time.
-        at: the Unix time of the reads.
+        entry: The ID of the entry in the Redis stream. These IDs are ordered by time.
+        at: The time of the reads, as a Unix time.
     """
 
     entry: str

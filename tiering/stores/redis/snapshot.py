@@ -1,6 +1,7 @@
-"""Stream an RDB snapshot from a Redis master, as a replica receives it.
+"""Download an RDB snapshot from a Redis master as a stream, in the same way as a replica does.
 
-It uses the replication protocol, so it needs no access to the server's disk. `embedded/scratch/redis.py` loads one.
+This uses the replication protocol, so it needs no access to the server's disk. `embedded/scratch/redis.py` loads such a
+snapshot into a temporary server.
 """
 
 from __future__ import annotations

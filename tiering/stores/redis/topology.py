@@ -1,4 +1,6 @@
-"""Redis Cluster topology, and the parser of `CLUSTER NODES`. Imports no driver.
+"""Data classes for the nodes and slots of a Redis Cluster, and a parser for the output of `CLUSTER NODES`.
+
+This module does not import the Redis driver.
 
 Source: https://redis.io/docs/latest/commands/cluster-nodes/
 """

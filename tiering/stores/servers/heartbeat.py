@@ -1,8 +1,10 @@
-"""Store heartbeats in each kind of store: a table, a collection, Redis streams, or objects in a bucket.
+"""Read and write heartbeat records in PostgreSQL, MongoDB, Redis and S3.
 
-A heartbeat is a small record written at regular intervals, which shows how much data a restore or a replica is missing.
+A heartbeat is a small record that is written at regular intervals. Missing heartbeats show how much data a restore or a
+replica lacks. The records are kept in a table, a collection, Redis streams or S3 objects, respectively.
 
-`backup/plan/heartbeat.py` defines the chain of heartbeats, and `recovery/heartbeat.py` writes it.
+`backup/plan/heartbeat.py` defines the sequence of heartbeats, and `recovery/heartbeat.py` is the service that writes
+them.
 """
 
 from __future__ import annotations

@@ -234,9 +234,11 @@ def analyze_segments(connection: Connection, dataset: Dataset, stage: str, colum
 
 
 def _prefer_index(connection: Connection, source: sql.Identifier) -> None:
-    """Make the planner read a table by its key index instead of sorting, if earlier scans probably cached it.
+    """Make PostgreSQL read a table through its key index instead of sorting it, if the table is probably cached.
 
-    The planner assumes a random disk read for each row. `effective_cache_size` is commonly half of the memory.
+    Without this hint, the planner assumes a random disk read for each row of an index scan. The table is assumed to be
+    cached by earlier scans if it is smaller than twice `effective_cache_size`, which is commonly set to half of the
+    memory.
     """
     statement = """SELECT set_config('enable_seqscan', 'off', true)
                    WHERE pg_relation_size(%s::regclass) < 2 * pg_size_bytes(current_setting('effective_cache_size'))"""

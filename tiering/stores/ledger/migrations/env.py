@@ -1,4 +1,7 @@
-"""Alembic's environment: run the revisions in the transaction that `upgrade` has opened."""
+"""The Alembic environment script for migrating Tiering's metadata tables.
+
+The migrations run in the transaction that the function `upgrade` has opened.
+"""
 
 from alembic import context
 

@@ -1,8 +1,9 @@
-"""Access a whole MongoDB server: its databases, collection definitions, cluster time and incarnation.
+"""A client for a whole MongoDB server, which reads its databases, collection definitions and cluster time.
 
-An incarnation is one branch of the server's history. Every restore starts a new incarnation.
+The client also reads and records the server's incarnation, an ID for one branch of the server's history. Every restore
+starts a new incarnation.
 
-`dump.py` reads and writes documents in bulk.
+Documents are read and written in bulk by `dump.py`.
 """
 
 from __future__ import annotations
@@ -53,13 +54,13 @@ MAJORITY = WriteConcern("majority", wtimeout=_MAJORITY_SECONDS * 1000)
 
 @dataclass(frozen=True, slots=True)
 class CollectionShape:
-    """The definition of a collection or view.
+    """The definition of a MongoDB collection or view.
 
     Attributes:
-        kind: "collection" or "view".
-        options: the options for the `create` command.
-        indexes: all except the one on `_id`.
-        uuid: the collection's UUID; empty if the server does not report it.
+        kind: Either "collection" or "view".
+        options: The options with which MongoDB's `create` command recreates the collection or view.
+        indexes: The definitions of all indexes except the index on `_id`.
+        uuid: The collection's UUID, or an empty string if the server does not report it.
     """
 
     database: str

@@ -54,18 +54,22 @@ _MAYBE_EMPTY_TIMESTAMP = re.compile(rb"\x11[^\0\x11]*\0{9}")
 
 
 class CollectionDropped(Exception):
-    """A cursor ended early. Its collection may have been dropped, but a killed cursor gives the same errors."""
+    """Raised when a MongoDB cursor ends early, which may mean that its collection was dropped.
+
+    A killed cursor causes the same errors, so the caller must check whether the collection still exists.
+    """
 
 
 def read_documents(
     server: MongoServer, namespace: str, *, by_id: bool = False, after: OplogPosition | None = None
 ) -> Iterator[RawBatch]:
-    """Read a collection in natural or `_id` order, with majority read concern. This is not a snapshot.
+    """Read a MongoDB collection in batches, in natural order or in `_id` order, with majority read concern.
 
-    With `after`, the URL's read preference chooses the member, which answers once it has reached that position.
+    The result is not a consistent snapshot. If the oplog position `after` is given, the URL's read preference chooses
+    the replica set member to read from. That member answers only after it has replicated up to that position.
 
     Raises:
-        CollectionDropped: the cursor was lost. The caller must confirm the drop.
+        CollectionDropped: The cursor was lost. The caller must check whether the collection was really dropped.
     """
     source = server.collection(namespace).with_options(read_concern=ReadConcern("majority"))
     hint = "_id_" if by_id else None

@@ -1,8 +1,11 @@
-"""Parse oplog entries and their positions. The entries themselves stay raw BSON.
+"""Parse the entries of MongoDB's oplog and their positions, while keeping each entry as raw BSON.
 
-Archives that earlier releases wrote from SecantusDB differ from mongod's and must stay readable. Each statement of a
-transaction is a separate entry with a common `ts` (mongod writes one `applyOps`), a transaction may be stored after
-entries with a later `ts`, and updates list dotted paths.
+Earlier Tiering releases also archived the oplog of SecantusDB, a MongoDB-compatible server, and those archives must
+stay readable. They differ from MongoDB's own oplog in three ways:
+
+- Each statement of a transaction is a separate entry with the same `ts`, whereas MongoDB writes one `applyOps` entry.
+- A transaction may be stored after entries with a later `ts`.
+- Updates list dotted paths.
 """
 
 from __future__ import annotations

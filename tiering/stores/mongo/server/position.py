@@ -1,4 +1,4 @@
-"""A position in the oplog."""
+"""A data class for a position in MongoDB's oplog: a time in seconds, and a counter within that second."""
 
 from __future__ import annotations
 

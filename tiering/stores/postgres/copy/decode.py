@@ -1,7 +1,8 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels that decode rows of PostgreSQL's binary COPY format into columns.
+"""Numba-compiled functions that decode rows of PostgreSQL's binary COPY format into columns.
 
-The kernels only move bits; `read.py` handles types, errors and Arrow.
+These functions only copy and rearrange raw values. `read.py` handles the data types and errors, and builds the Arrow
+arrays.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Convert Arrow batches to the integer matrices that the encoding and hashing kernels take.
+"""Convert Arrow batches to integer matrices, the input of the compiled functions that encode and hash rows.
 
-Each column becomes one matrix row, in PostgreSQL's representation: days and microseconds since 2000, floats as bits,
-decimals as unscaled 128-bit integers, and strings as the address and length of their bytes.
+Each Arrow column becomes one row of the matrix, with values in PostgreSQL's representation. Dates and timestamps become
+days and microseconds since 2000, floats become their bits, and decimals become unscaled 128-bit integers. A string is
+represented by the address and length of its bytes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""PostgreSQL → Arrow: decode `COPY … TO STDOUT (FORMAT binary)` into columns.
+"""Read rows from PostgreSQL into Arrow columns, by decoding `COPY … TO STDOUT (FORMAT binary)`.
 
-A short read is always an error: the stream's trailer must arrive, the command must complete, and the server's row count
-must match ours. Any unexpected input raises.
+An incomplete read always raises an error, as does any unexpected input. A read is complete only if the stream's trailer
+has arrived, the command has finished, and the server's row count equals the number of decoded rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Update and delete rows in the application's compressed hypertable, while decompressing as few rows as possible.
 
-Before such a statement, TimescaleDB decompresses every batch that it cannot rule out. It understands only comparisons
-of a plain column with a constant or a stable function, and lists of values for a `segmentby` column: no join, cast or
-subquery. So the rows are first found by a query, which writes nothing, and then described in those terms.
+Before an UPDATE or DELETE, TimescaleDB decompresses every batch of rows that the WHERE clause does not rule out. For
+this purpose it understands only simple conditions: comparisons of a plain column with a constant or a stable function,
+and lists of values for a `segmentby` column. It does not understand joins, casts or subqueries. This module therefore
+first finds the affected rows with a read-only query, and then builds a WHERE clause for them from simple conditions.
 
 Source: `process_predicates` in tsl/src/compression/compression_dml.c of https://github.com/timescale/timescaledb
 """

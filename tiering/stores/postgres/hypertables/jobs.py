@@ -1,7 +1,8 @@
-"""Find the jobs and continuous aggregates of a hypertable that can destroy data once its rows move. Read-only.
+"""Find the TimescaleDB jobs and continuous aggregates that could destroy data after a hypertable's rows are moved.
 
-A refresh computes a changed range again from the hypertable alone. One late row in a range that has moved would
-therefore replace that range's aggregates, even though the move itself invalidates nothing.
+When a time range changes, a refresh recomputes its aggregates from only the rows that are still in the hypertable.
+Moving rows does not itself cause a refresh. However, a single row that is later written into a moved range would cause
+that range's aggregates to be replaced with wrong values. This module only reads from the database.
 """
 
 from __future__ import annotations

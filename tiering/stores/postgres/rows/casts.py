@@ -1,7 +1,9 @@
-"""Cast rows that are moved back into a table after a migration has changed a column's type.
+"""Convert moved rows to a column's new type when they are moved back into a table that a migration has altered.
 
-The migration's cast was confirmed in UTC (table_facts.py), so it must be repeated in UTC. The same statement evaluates
-the owner's constraints, which need the database's time zone. A cast therefore names UTC itself where it can.
+Tiering has confirmed the migration's type conversion in UTC (table_facts.py), so the cast must be repeated in UTC.
+However, the statement that casts the rows also evaluates the table's constraints, which need the database's own time
+zone. Where possible, the cast expression therefore specifies UTC explicitly instead of relying on the session's time
+zone.
 """
 
 from __future__ import annotations

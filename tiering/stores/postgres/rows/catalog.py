@@ -26,11 +26,11 @@ COLUMN_NAMES = """ARRAY(SELECT attname::text FROM unnest({}) WITH ORDINALITY u (
 
 @dataclass(frozen=True, slots=True)
 class ForeignKey:
-    """A foreign key from the `columns` of `table` to the `referenced` columns of another.
+    """A foreign key from the `columns` of `table` to the `referenced` columns of another table.
 
     Attributes:
-        is_optional: whether one of its columns may be NULL.
-        outlives: whether a row stays when the row that it refers to is deleted: SET NULL or SET DEFAULT.
+        is_optional: Whether any of the foreign key's columns may be NULL.
+        outlives: Whether a row is kept when the row that it refers to is deleted (SET NULL or SET DEFAULT).
     """
 
     name: str

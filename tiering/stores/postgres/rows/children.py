@@ -1,18 +1,19 @@
 """Support child tables, whose rows are moved together with the parent row that their foreign key refers to.
 
 A child row has no time of its own, so it gets the time of its topmost parent row as an extra column. When the parent
-row moves, the child row is transferred to the holding table `hot.<child>_late`. From there, the child dataset's own
-moves take it further.
+row moves, the child row is transferred to the holding table `hot.<child>_late`. The child dataset's own moves later
+take the row from that table to the warm and cold tiers.
 
-Each child therefore becomes an ordinary Iceberg table, and expiry and erasure work as usual. The cost is that child
-rows are written once more, and may briefly be in a different tier than their parent. Parent rows are locked first.
-Otherwise, a cascading delete could remove a child that was committed after the snapshot.
+Each child table therefore becomes an ordinary Iceberg table, and expiry and erasure work as usual. The cost is that
+child rows are written once more, and may briefly be in a different tier than their parent. Parent rows are locked
+first. Otherwise, a cascading delete could remove a child row that was committed after the move took its snapshot.
 
 Rejected alternatives:
 
-- Storing children in a JSON column of the parent: they would lose their types and their schema evolution.
-- One move for the parent and all children: every step, undo and reconciliation would have to handle several copies at
-  once.
+- Storing child rows in a JSON column of the parent row. The child rows would lose their types and their schema
+  evolution.
+- Using one move for the parent table and all child tables. Every step of a move, every undo and every correction after
+  a restore would have to handle several copies at once.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Find the rows that must be moved together because additional foreign keys connect them.
 
-A link is any foreign key among a table and its child tables, other than a child's key to its parent. Examples are
-self-references and cycles. The rows of the topmost table that links connect, directly or through their children, form a
-group.
+This applies to a table that is moved together with its child tables. A *link* is any foreign key among these tables
+other than a child table's key to its parent, for example a self-reference or a cycle. A *group* is a set of rows of the
+topmost table that are connected by links, either directly or through their child rows.
 
-A group is moved out, and moved back, in a single statement, so no foreign key cascades or fails. A group that extends
-beyond the time range being moved stays in place. The functions run in the caller's transaction.
+A group is moved out, and moved back, in a single statement, so no foreign key cascades or fails. A group is not moved
+if some of its rows are outside the time range being moved. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Detect random keys that look like a UUIDv7 or a ULID, and would be misread as times. Read-only.
+"""Detect a table whose random keys look like UUIDv7 or ULID values, and would be misread as timestamps.
 
-One in 64 values of `md5(…)::uuid` looks like a UUIDv7, and every random UUID can be written as a ULID. Their times are
-arbitrary, so a new row could be moved and expired at once. A single key does not reveal this, but nine in ten such keys
-are dated after the year 3000.
+One in 64 values of `md5(…)::uuid` looks like a UUIDv7, and every random UUID can be written as a ULID. The time read
+from such a key is arbitrary, so a new row could be moved and expired at once. A single key cannot be recognised as
+random, but a sample can, because nine in ten random keys decode to a time after the year 3000. This module only reads
+from the database.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Manage the holding tables that receive rows while they are moved out of the application's tables in batches.
 
-A sealed table holds the rows of one time range during its move. A late table holds a child table's rows from the move
-of their parent rows until the child's own move. Functions that take a connection run in its transaction.
+There are two kinds of holding table. A *sealed* table holds the rows of one time range while that range is being moved.
+A *late* table holds the rows of a child table whose parent rows have been moved, until the child rows are moved too.
+Functions that take a connection run in the caller's transaction.
 """
 
 from __future__ import annotations

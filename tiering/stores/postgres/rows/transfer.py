@@ -90,12 +90,13 @@ def ctid_condition(positions: Sequence[str], alias: str = "") -> sql.Composed:
 
 
 def lock_free_rows(connection: Connection, members: Sequence[TransferTable], where: sql.Composable) -> sql.Composed:
-    """Lock the rows that match `where` and their children, skipping rows that another transaction has locked.
+    """Lock the rows that match `where` and their child rows, skipping rows that another transaction has locked.
 
-    Return a condition that selects the rows which were locked together with all their children.
+    Return an SQL condition that selects the rows which were locked together with all their child rows.
 
-    Each level has its own statement, and so sees every child that was committed before its parent was locked. A cascade
-    would otherwise delete a child that the move has not seen.
+    Each table is locked by its own statement, parents first. A statement therefore sees every child row that was
+    committed before its parent row was locked. Otherwise a cascading delete could remove a child row that the move has
+    not seen.
     """
     lock = sql.SQL("SELECT ctid FROM {} WHERE {} FOR UPDATE SKIP LOCKED").format(identifier(members[0].table), where)
     free_ctids = {ctid for (ctid,) in fetch(connection, lock)}
