@@ -1,6 +1,7 @@
-"""The hooks through which Tiering's core calls the TradingAgents-CN integration.
+"""The hooks through which Tiering's core calls the integration for the application TradingAgents-CN.
 
-Every deletion and backup may load this module, so it uses the subpackages' lazily imported attributes.
+Any deletion or backup may import this module. To keep that import fast, the module reaches the subpackages only through
+attributes that are imported on first use.
 """
 
 from __future__ import annotations

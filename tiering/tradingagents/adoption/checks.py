@@ -1,13 +1,14 @@
 """Check that the data migrated from TradingAgents-CN is plausible, in order to detect wrong conversion rules.
 
-The comparison in sync.py uses the same converters as the copy, so it cannot notice a wrong rule. These checks use no
-converter. They report the following:
+The verification in sync.py converts documents with the same code as the migration, so it cannot notice a wrong rule.
+The checks here do not use that code. They report the following signs of a problem:
 
 - The operator has not decided whether a database belongs to TradingAgents-CN.
 - For a stock's newest daily price bar, amount / (volume * close) is below 1/5. A ratio above 5 is reported too, if the
   bar was fetched within two weeks.
 - Two vendors' volumes for the same stock and day differ more than fiftyfold.
-- A publication time is up to eight hours after the time in the `_id`, or a creation time is eight hours from it.
+- A timestamp seems to confuse Shanghai time (UTC+8) with UTC. Either a publication time is up to eight hours later than
+  the time in the document's `_id`, or a creation time differs from the time in the `_id` by eight hours.
 - The same title is stored twice for a stock, exactly eight hours apart.
 - The conversion has changed a Hong Kong stock code.
 """

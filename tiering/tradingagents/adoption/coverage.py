@@ -1,4 +1,7 @@
-"""Report how Tiering stores each TradingAgents-CN collection, and which collections a verification skips."""
+"""Report how Tiering stores each collection of the application TradingAgents-CN.
+
+The report also lists the collections that are skipped when the migrated data is verified.
+"""
 
 from __future__ import annotations
 

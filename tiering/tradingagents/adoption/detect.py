@@ -1,6 +1,7 @@
-"""Recognise JSON exports of TradingAgents-CN by file name and first bytes.
+"""Recognise a JSON export of the application TradingAgents-CN by its file name and its first bytes.
 
-Every `tiering load` runs this, so it is kept apart from exports.py, which imports the database drivers.
+Every `tiering load` runs this check. It is kept apart from exports.py, which loads the exports, so that the check does
+not import the database drivers.
 """
 
 from __future__ import annotations

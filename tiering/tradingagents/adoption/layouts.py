@@ -1,4 +1,8 @@
-"""Decide how each collection of TradingAgents-CN is stored: as history or as current state, encrypted or not."""
+"""Decide how Tiering stores its copies of each TradingAgents-CN collection (the collection's layout).
+
+The layout says whether the documents are treated as timestamped history or as current state, and whether the copies are
+encrypted.
+"""
 
 from __future__ import annotations
 

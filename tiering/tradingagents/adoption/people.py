@@ -1,8 +1,9 @@
-"""Find a person's documents among the saved copies of TradingAgents-CN's data by their contents, for an erasure.
+"""Search the contents of the saved TradingAgents-CN documents for a person whose data must be erased.
 
-An erasure deletes the rows of the dataset `originals` whose column `subject` is the person's ID. That misses a document
-that names several users, or that was copied by an earlier release or before its user was known. This module finds such
-documents, including encrypted ones, so that the erasure can delete them by `_id`.
+An erasure normally deletes the rows of the dataset `originals` whose column `subject` holds the person's ID. That
+misses documents that name several users, documents copied by an earlier release, and documents copied before their user
+was known. This module finds such documents, including encrypted documents, so that the erasure can delete them by
+`_id`.
 """
 
 from __future__ import annotations

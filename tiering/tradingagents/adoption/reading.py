@@ -152,7 +152,10 @@ class PlatformReader:
             yield document, converted
 
     def _is_of_erased_user(self, route: CollectionRoute, document: Mapping[str, Any]) -> bool:
-        """Return whether an unconvertible document belongs to an erased person, ignoring its untrusted timestamp."""
+        """Return whether a document that cannot be converted belongs to a person whose data has been erased.
+
+        The document's timestamp is ignored, because it cannot be trusted.
+        """
         author = document.get("author")
         user = document.get("_id" if route.collection == "users" else "user_id")
         user = self.names.get(str(user), user)

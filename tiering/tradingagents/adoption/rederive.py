@@ -1,8 +1,11 @@
-"""Correct the rows that earlier Tiering releases converted wrongly from TradingAgents-CN.
+"""Correct the rows that earlier Tiering releases converted wrongly from TradingAgents-CN's documents.
 
-The documents are copied again, and the wrong rows that the copy cannot overwrite are deleted. A row is deleted only if
-it matches a source document's former key and one of its values, and no document is converted to that key now. Rows from
-other sources are therefore kept.
+This implements `tiering adopt rederive`. The documents are converted and copied again, which overwrites most wrong
+rows. Rows that were stored under a wrong key are not overwritten, and are deleted instead. To protect rows from other
+sources, a row is deleted only if both of these conditions hold:
+
+- The row has the key that an earlier release derived from a source document, and shares a value with that document.
+- No document is converted to that key by the current release.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Stop the gateway from serving a collection that no longer matches the records of its trimmed documents.
+"""Stop the MongoDB proxy (the gateway) from serving a collection whose records of archived documents are wrong.
 
-A stub describes a group of documents that were moved out of MongoDB. A marker records the same group in the
-application's own database, so that dumps include it. This module keeps the two consistent, and refuses a collection if
-either was changed outside the gateway.
+Each group of documents that was moved out of MongoDB is recorded twice. One record (the stub) is in the gateway's
+database. The other record (the marker) is in the application's own database, so that dumps include it. This module
+keeps the two records consistent. If either record was changed outside the gateway, the gateway refuses commands on that
+collection.
 """
 
 from __future__ import annotations

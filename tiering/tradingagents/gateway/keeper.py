@@ -1,7 +1,7 @@
-"""Delete old documents from MongoDB (trim) and reinsert them (recall), on behalf of the gateway.
+"""Delete old documents from MongoDB (trim) and reinsert them (recall), on behalf of Tiering's MongoDB proxy.
 
-One `StubKeeper` per server does both, under one lock. It keeps a small record (a stub) for each group of deleted
-documents. Every step can be killed and repeated.
+Each server has one `StubKeeper`, which performs both operations under the same lock. The keeper maintains a small
+record (a stub) for each group of deleted documents. Every step can be interrupted and repeated safely.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Recreate the gateway's records of archived documents (stubs) after a restore: `tiering gateway rebuild`.
+"""Implement `tiering gateway rebuild`, which recreates the records of archived documents after a restore.
 
-The stubs are rebuilt from the markers in the application's database, and from Tiering's metadata database. A rebuild
-can be killed and repeated. While it is unfinished, the gateway refuses to serve the collection and leaves its stubs
-alone.
+The gateway needs one such record (a stub) for each group of documents that was moved out of MongoDB. The stubs are
+rebuilt from their counterparts in the application's database (the markers), and from Tiering's metadata database.
+
+A rebuild can be interrupted and repeated. Until the rebuild has finished, the gateway refuses to serve the collection
+and does not change the collection's stubs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Keep documents that were moved out of MongoDB from being lost in a point-in-time recovery of PostgreSQL.
 
-The recovery discards the copies that were saved after its target time, so those documents are first copied back into
-MongoDB.
+Tiering saves its copies of these documents in PostgreSQL, and the recovery discards every copy that was saved after its
+target time. The affected documents are therefore copied back into MongoDB before the recovery.
 """
 
 from __future__ import annotations

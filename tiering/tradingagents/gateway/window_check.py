@@ -1,4 +1,7 @@
-"""Diagnose a `hot_windows` entry that can match no document, for example because of a wrong collection name."""
+"""Explain why an entry in the policy file's `hot_windows` section can never match a document.
+
+Such an entry is meant to select old documents to move out of MongoDB. A typical cause is a wrong collection name.
+"""
 
 from __future__ import annotations
 

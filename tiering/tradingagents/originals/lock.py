@@ -1,6 +1,7 @@
-"""Keep erasures and backups from overlapping with `tiering adopt` or with moving documents out of MongoDB.
+"""A lock that keeps erasures and backups from overlapping with the copying or archiving of MongoDB documents.
 
-All of them use the PostgreSQL advisory lock `Lock.ADOPT`.
+Erasures of personal data, backups, `tiering adopt` and the removal of old documents from MongoDB all use the PostgreSQL
+advisory lock `Lock.ADOPT`.
 """
 
 from __future__ import annotations

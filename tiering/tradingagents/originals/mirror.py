@@ -1,8 +1,9 @@
 """Copy a MongoDB server's new and changed documents into the dataset `originals`, or only compare the two.
 
-A collection also includes the documents that the gateway has archived. The records of those (the stubs) are read first,
-so that no document is missed: the gateway reinserts documents before it updates their stub, and archiving needs the
-lock that the caller holds.
+Documents that Tiering's MongoDB proxy (the gateway) has archived still count as part of their collection. The records
+of archived documents (the stubs) are read before the collection itself. This order misses no document, for two reasons.
+The gateway reinserts documents before it updates their stub. No documents can be archived meanwhile, because archiving
+needs the lock that the caller holds.
 """
 
 from __future__ import annotations

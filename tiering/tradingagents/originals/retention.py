@@ -98,9 +98,10 @@ def _expired_until(store: Originals) -> datetime | None:
 
 
 def _find_horizon(store: Originals, now: datetime) -> datetime:
-    """Return a time that is at least `SUPERSEDED_KEPT_FOR` ago, and before every backup of MongoDB.
+    """Return the time before which outdated versions of saved documents may be deleted.
 
-    Backups of all sources count, because any of them may be the application's server.
+    The time is at least `SUPERSEDED_KEPT_FOR` ago, and precedes every MongoDB backup. Backups of all MongoDB servers
+    count, because any of these servers may be the application's.
     """
     vault = store.confidential.vault
     backups = Catalogue(vault).list_backups(StoreName.MONGODB) if vault else []

@@ -1,8 +1,8 @@
 """Save byte-exact versions of MongoDB documents in the dataset `originals`, and read them from any tier.
 
-A saved version of a document with a timestamp is never overwritten, and a deletion adds a row. A reference to a version
-therefore stays valid, even if the document changes or MongoDB is restored to an earlier time. retention.py deletes the
-outdated versions that nothing refers to.
+For a document that has a timestamp, a saved version is never overwritten, and a deletion is recorded as an additional
+row. A reference to a version therefore stays valid, even if the document changes or MongoDB is restored to an earlier
+time. retention.py deletes the outdated versions that nothing refers to.
 """
 
 from __future__ import annotations

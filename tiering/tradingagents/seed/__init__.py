@@ -1,4 +1,7 @@
-"""Generate deterministic sample data for the shipped datasets: `tiering seed`. Start with api.py."""
+"""Implement `tiering seed`, which fills the built-in trading datasets with reproducible sample data.
+
+Start reading with api.py.
+"""
 
 from lazy_loader import attach_stub
 

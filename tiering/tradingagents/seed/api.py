@@ -1,9 +1,11 @@
-"""Generate deterministic sample data for the built-in trading datasets, with rows old enough for every tier.
+"""Generate reproducible sample data for the built-in trading datasets, with rows old enough for every tier.
 
-The same seed, time and scale always give the same rows. Time ranges that already have rows or have been moved are
-skipped, so seeding is idempotent. All data is written to the hot tier, and the usual flows move it later.
+This is the entry point of `tiering seed`. The same random seed, time and scale always give the same rows. Time ranges
+that already have rows or have been moved are skipped, so running the command again is safe. All data is written to the
+hot tier, and the usual flows move it later.
 
-Market data is generated here, and the rest in users.py and documents.py. removal.py removes the samples again.
+This module generates the market data. users.py and documents.py generate the other samples, and removal.py removes the
+samples again.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Seed documents and files into the hot collections and the files bucket, as an application would write them.
+"""Write sample documents to MongoDB and sample files to S3 for `tiering seed`, as an application would.
 
-The same seed gives the same bytes and `_id`s, so a rerun completes an interrupted run without duplicates.
+The same random seed gives the same bytes and `_id`s, so a second run completes an interrupted run without creating
+duplicates.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Choose the dates of sample data: some in each tier's age range, away from the range's boundaries."""
+"""Choose the dates of the sample data that `tiering seed` generates.
+
+The policy assigns a range of ages to each tier. Some dates are chosen in each of these ranges, away from the range's
+boundaries.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Record in the audit trail what a run of `seed` writes, so that the same rows can be generated again and removed."""
+"""Record the parameters of each run of `tiering seed`, which generates sample data, in the audit trail.
+
+With these parameters, the same sample rows can later be generated again in order to find and remove them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The result of seeding. Unlike api.py, it imports no driver."""
+"""A data class that reports how much sample data `tiering seed` added to a dataset.
+
+The class is kept apart from api.py so that it can be imported without loading any database driver.
+"""
 
 from dataclasses import dataclass
 

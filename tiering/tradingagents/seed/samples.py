@@ -1,8 +1,8 @@
 """Generate sample documents that imitate TradingAgents-CN's collections, including their inconsistent types.
 
-Fields are missing, numbers appear as strings, and integers appear among doubles, because moves must preserve all that.
-Each document has its own random generator and is independent of the others. Research reports are few and large, and
-posts are many and small.
+The samples deliberately have missing fields, numbers stored as strings, and integers among doubles, because moving data
+between tiers must preserve such irregularities. Each document has its own random generator, and so does not depend on
+the other documents. The samples include a few large research reports and many small posts.
 """
 
 from __future__ import annotations

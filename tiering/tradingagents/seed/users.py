@@ -1,4 +1,4 @@
-"""Generate sample user data: activity, the audit log and the state tables."""
+"""Generate sample user data for `tiering seed`: user activity, an audit log, and tables of users' current state."""
 
 from __future__ import annotations
 

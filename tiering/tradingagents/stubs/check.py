@@ -1,6 +1,6 @@
-"""Check that every document that the gateway moved out of MongoDB still has its saved copy.
+"""Check that every document that Tiering's proxy (the gateway) moved out of MongoDB still has its saved copy.
 
-This is used by `fsck`, `reconcile`, `delete` and the verification of backups.
+`tiering fsck`, `tiering reconcile`, `tiering delete` and the verification of backups use this check.
 """
 
 from __future__ import annotations

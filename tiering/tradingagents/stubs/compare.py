@@ -1,7 +1,7 @@
 """Cross-check the three places that record which documents were moved out of MongoDB.
 
-These are the gateway's database (stubs), the application's database (markers) and Tiering's metadata database. This
-module also brings the last of those up to date.
+The three places are the gateway's database (whose records are called stubs), the application's database (markers) and
+Tiering's metadata database. This module also brings the records in the metadata database up to date.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Decide which databases on a MongoDB server belong to TradingAgents-CN, and which one it currently uses.
+"""Decide which databases on a MongoDB server belong to TradingAgents-CN, and which database is currently in use.
 
-Since v1.0.1, TradingAgents-CN derives its database's name from its settings, version, user and host, so this module
-goes by the databases' contents. The application's migration script copies documents with their `_id` to the new
-database, and leaves the old documents in place.
+Since v1.0.1, TradingAgents-CN derives its database's name from its settings, version, user and host. This module
+therefore identifies the databases by their contents. A document can exist in several databases, because the
+application's migration script copies documents with their `_id` to the new database and leaves the old documents in
+place.
 """
 
 from __future__ import annotations

@@ -30,10 +30,12 @@ SUBJECT = "the platform's database"
 
 @dataclass(frozen=True, slots=True)
 class CutoverRecord:
-    """The record of the switchover from TradingAgents-CN to Tiering.
+    """The record of the switchover from TradingAgents-CN's own database to Tiering.
 
-    `at` is its time, and `digests` holds the hash of each source collection. `ahead` counts each dataset's rows that
-    were already dated `at` or later.
+    Attributes:
+        at: The time of the switchover.
+        digests: The hash of each source collection at that time.
+        ahead: For each dataset, the number of rows that already had a timestamp of `at` or later.
     """
 
     at: datetime

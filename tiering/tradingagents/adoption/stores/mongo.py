@@ -1,6 +1,7 @@
-"""Read-only access to the database of TradingAgents-CN: a standalone MongoDB 4.4 with data in several databases.
+"""Read documents from the MongoDB server of the application TradingAgents-CN. Nothing is written.
 
-A standalone server has no change streams, so inserts are found by `_id` and updates by timestamp fields.
+The server is a standalone MongoDB 4.4, and the data may be spread over several databases. A standalone server has no
+change streams, so new documents are found by their `_id`, and updated documents by their timestamp fields.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """Find a collection's new and changed documents without relying on its `_id`s, timestamps or indexes.
 
-MongoDB numbers the documents of a collection in the order of their insertion, and reads them backwards at a cost that
-does not depend on the collection's size. That finds the inserts, and the updates of recent documents. The older
-documents are only counted and measured, from the server's statistics: if either figure changes, one of them was deleted
-or updated. An update of an older document that keeps its size is left to the periodic full comparison.
+MongoDB can read a collection in reverse order of insertion, at a cost that does not depend on the collection's size.
+Reading the newest documents in this way finds all inserts, and the updates of recent documents.
+
+For the older documents, only the count and the total size are tracked, using the server's statistics. If either figure
+changes, an older document was deleted or updated. An update that does not change an older document's size is found only
+by the periodic full comparison.
 """
 
 from __future__ import annotations

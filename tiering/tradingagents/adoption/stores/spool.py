@@ -1,7 +1,7 @@
 """Sort rows of text by timestamp in a temporary SQLite file, and read them back in batches of limited size.
 
-SQLite keeps any number of rows of any length ordered within 8 MB of memory. DuckDB's sort fails on long rows under a
-small memory limit, and without sorting every part would scan all rows.
+SQLite is used because it can sort any number of rows of any length within 8 MB of memory. DuckDB's sort fails on long
+rows under a small memory limit. Without sorting, reading each batch would require a scan of all rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
 """Count archived documents from stored statistics, without copying the documents back into MongoDB.
 
-Each group of archived documents has a small record (a stub) that includes these statistics (its census). They are the
-`count` of the documents, the values that all of them have (`shared`) and, if their timestamps are BSON dates, the
-sorted `times`. The statistics are removed before the first document is copied back.
+Each group of archived documents has a small record (a stub) with statistics about the group (its census):
+
+- `count` is the number of documents.
+- `shared` holds the field values that all the documents have in common.
+- `times` lists the documents' timestamps in order, if the timestamps are BSON dates.
+
+The statistics are removed before the first document of the group is copied back.
 """
 
 from __future__ import annotations

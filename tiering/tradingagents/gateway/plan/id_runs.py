@@ -1,7 +1,8 @@
-"""Compress the list of `_id`s in a record of archived documents, so that it needs fewer index entries.
+"""Compress the list of `_id`s in a record of archived documents, so that the list needs fewer index entries.
 
-A bulk insert produces consecutive ObjectIds, and such a run of IDs is stored as a single entry. A run has one of the
-`RUN_LENGTHS` and begins at a multiple of that length, so any `_id` can be found by looking for three entries.
+A bulk insert produces consecutive ObjectIds, and such a run of IDs is stored as a single entry. A run's length must be
+one of `RUN_LENGTHS`, and the run must begin at a multiple of its length. A search for any `_id` therefore needs to look
+for only three possible entries.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Analyse MongoDB reads that have a limit, so that the gateway can restore as few archived documents as possible.
+"""Analyse MongoDB reads that have a limit, so that the gateway can reinsert as few archived documents as possible.
 
-Such a read (a page) is first run on the documents in MongoDB. If it returns a full page, only archived documents that
-sort no later than the page's last document could change the result.
+Such a read is called a page. The gateway first runs the read on the documents that are still in MongoDB. If that
+returns as many documents as the limit allows, archived documents that sort after the last returned document cannot
+change the result, and need not be reinserted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Describe a command for the log, without the application's values."""
+"""Describe a MongoDB command for the gateway's log, with each of the application's values replaced by `?`."""
 
 from __future__ import annotations
 

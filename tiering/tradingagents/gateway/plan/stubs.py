@@ -1,8 +1,9 @@
 """Compute the contents of a stub, the small record that describes a group of documents moved out of MongoDB.
 
-The gateway uses stubs to rule out that a filter matches those documents, without reading them. A stub has the `_id`s,
-the range of the time field, and a hash (token) of each value of some other fields. The `StubSummary` of all stubs of a
-collection is small enough to be kept in memory.
+With a stub, Tiering's MongoDB proxy (the gateway) can tell that a filter matches none of the group's documents, without
+reading the documents. A stub contains the documents' `_id`s, the range of their time field, and a hash (token) of each
+value of some other fields. `StubSummary` summarises all stubs of a collection, and is small enough to be kept in
+memory.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Answer `count`, `distinct`, `$count` and `$group` without copying archived documents back into MongoDB.
 
-The answer combines MongoDB's own result with the statistics stored for each group of archived documents. In a pipeline,
-those subtotals are appended to the server's groups as literals, and a second `$group` merges them. MongoDB therefore
-still compares the keys, chooses the types and runs the later stages.
+The answer combines MongoDB's own result with subtotals from the statistics that are stored for each group of archived
+documents. For an aggregation pipeline, the subtotals are added to the pipeline as literal documents, and a second
+`$group` stage merges them with the server's own groups. MongoDB itself therefore still compares the keys, chooses the
+result types and runs the later stages.
 """
 
 from __future__ import annotations

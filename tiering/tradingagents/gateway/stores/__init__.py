@@ -1,1 +1,1 @@
-"""Adapters for the MongoDB server behind the gateway."""
+"""The code with which Tiering's MongoDB proxy (the gateway) accesses the MongoDB server and decodes its BSON."""

@@ -1,4 +1,7 @@
-"""Decode the BSON of commands and documents for analysis. What the gateway forwards or stores is never re-encoded."""
+"""Decode the BSON of MongoDB commands and documents, so that Tiering's proxy (the gateway) can analyse them.
+
+The decoded values are used only for analysis. The gateway forwards and stores the original bytes.
+"""
 
 from __future__ import annotations
 

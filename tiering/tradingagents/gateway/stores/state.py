@@ -8,9 +8,9 @@ passes through these states:
 - trimmed: The documents are deleted, or only some of them have been copied back.
 - recalled: All documents are back, and the stub only records when they were last used.
 
-`used_at` is `NEVER` from when the gateway accepts a proposal until the documents are back. One index range therefore
-finds both the stubs to restore and those whose use must be recorded. `todo` is a request to the gateway from another
-process.
+A stub's field `used_at` has the special value `NEVER` from the moment the gateway accepts the proposal until the
+documents are back. A single range of the index therefore finds both the stubs whose documents must be copied back and
+the stubs whose last use must be updated. Other processes send requests to the gateway by setting a stub's field `todo`.
 """
 
 from __future__ import annotations

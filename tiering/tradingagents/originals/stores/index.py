@@ -47,7 +47,10 @@ class VersionIndex:
         self._database.executemany("INSERT OR REPLACE INTO trimmed VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
 
     def add_seen(self, namespace: str, documents: Mapping[str, bytes | None]) -> None:
-        """Record that documents exist. Those that are given with their bytes are later yielded by `self.documents`."""
+        """Record that these documents exist on the MongoDB server.
+
+        If a document's bytes are included, `self.documents` later yields that document.
+        """
         rows = ((namespace, *item) for item in documents.items())
         self._database.executemany("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, NULL)", rows)
 

@@ -1,7 +1,7 @@
 """Detect that a MongoDB collection and the records of its archived documents no longer belong together.
 
-This happens if one of them is lost, or is restored without the other. The records in the gateway's database (stubs) are
-compared with their counterparts in the application's database (markers).
+This happens if the collection or the records are lost, or if only one of the two is restored. To detect this, the
+records in the gateway's database (stubs) are compared with their counterparts in the application's database (markers).
 """
 
 from __future__ import annotations
