@@ -15,7 +15,7 @@ from tiering.launch import PROJECT
 RELEASE_VARIABLE = "TIERING_SHIPPED_POLICY"
 CURRENT_RELEASE = "0.4"
 UNRECORDED_RELEASE = "0.3"
-RELEASES = ("0.3", "0.4")
+RELEASES = ("0.3", "0.4", "0.8")
 """The Tiering releases in which the built-in policy file changed."""
 
 _REPLACED_FILES = [Path(directory, "deployments", "policies.yaml") for directory in (PROJECT, "/app")]
