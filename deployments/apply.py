@@ -1,6 +1,7 @@
-"""Deploy to the Prefect server: `tiering deploy`, or `python -m deployments.apply PROJECT [--reconcile]`. Idempotent.
+"""Create or update Tiering's work pool, deployments and automations on the Prefect server.
 
-Applies the work pool, deployments and automations, and changes nothing that is not ours.
+This module implements `tiering deploy` and `python -m deployments.apply PROJECT [--reconcile]`. Repeating a deploy is
+safe. Objects on the server that do not belong to Tiering are never changed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Read automations.yaml, limit its rules to the runs of our deployments, and merge them with users' changes."""
+"""Prepare the Prefect automations in automations.yaml for a deploy.
+
+Each automation is limited to the runs of Tiering's deployments, and merged with the changes that users have made to it
+on the Prefect server.
+"""
 
 from __future__ import annotations
 

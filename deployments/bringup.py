@@ -1,4 +1,7 @@
-"""`python -m deployments.bringup`: an alias of `tiering up`, `down` and `status`. See `runtime.bringup`."""
+"""The entry point `python -m deployments.bringup`, another way to call `tiering up`, `down` and `status`.
+
+The code that starts and stops the servers is in `runtime/bringup.py`.
+"""
 
 import argparse
 import os

@@ -1,4 +1,7 @@
-"""Compare a project with its Prefect server, and list the changes that make them agree. Nothing is changed here."""
+"""Plan a deploy: list the changes that make the Prefect server match the project's deployments and automations.
+
+This module only compares and plans. apply.py carries out the changes.
+"""
 
 from __future__ import annotations
 

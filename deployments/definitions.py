@@ -1,7 +1,8 @@
 """Convert the entries of prefect.yaml to the format of Prefect's API, and compare them with those on the server.
 
-The result is that of `prefect --no-prompt deploy --all`, which takes four times as long because it redeploys
-everything (decision 28). A file with build steps, triggers or templates is left to that command.
+This lets Tiering deploy through the API, with the same result as `prefect --no-prompt deploy --all`. That command takes
+four times as long, because it also redeploys what has not changed (decision 28). Tiering still uses the command for a
+file that has build steps, triggers or templates.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Compute the Prefect deployments to create from the policy file and the user's edits in prefect.yaml.
 
-Deployments that need a server that is not configured are omitted.
-
-This module reads the files and the settings, and does not import Prefect.
+A deployment is omitted if it needs a server that is not configured. The result depends only on the project's files and
+settings, so this module does not import Prefect.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Write deployments as the text of a prefect.yaml that is easy to read and edit. Pure."""
+"""Format Prefect deployments as the text of a prefect.yaml that is easy to read and edit. No file is written here."""
 
 from __future__ import annotations
 

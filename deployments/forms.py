@@ -1,4 +1,4 @@
-"""The form that Prefect shows for a deployment's parameters."""
+"""Build the JSON schema of the form in which the Prefect UI asks for a deployment's parameters."""
 
 from __future__ import annotations
 

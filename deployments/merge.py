@@ -1,19 +1,21 @@
 """Preserve the edits that users make to Tiering's deployments in Prefect, using a three-way merge. No I/O.
 
-The three states are the definition, the server, and what was last applied, which the deployment's mark records under
-`applied`. A value on the server that differs from both is an edit.
+The merge compares three versions of each value: Tiering's definition, the value on the Prefect server, and the value
+that Tiering last deployed. The last of these is recorded in a job variable of the deployment, under `applied`. A value
+on the server that differs from both other versions is a user's edit. A schedule and its parameters count as one value.
 
-Comparing only the policy and the server would re-arm a purge that somebody has switched off. Each deployment therefore
-records what was last applied, and a value that differs from both is an edit. A schedule counts as one value, with its
-parameters.
+Comparing only the definition and the server would turn a scheduled data deletion back on after a user had turned it
+off.
 
-Prefect's UI stores `null` for optional parameters, which would mean all classes, so a run fills them from its
-deployment. To clear one, call the flow or use a deployment named `all`.
+Prefect's UI stores `null` for optional parameters, and a null data class would mean all classes. A flow run therefore
+replaces a null with its deployment's value. To really leave a parameter empty, call the flow directly or use a
+deployment named `all`.
 
 Rejected alternatives:
 
-- A record in a file or in the ledger: containers have no shared directory, and a deploy needs no database.
-- The policy wins a conflict: it would re-arm a purge on the first change of its time.
+- Recording the deployed values in a file or in Tiering's metadata database: containers have no shared directory, and a
+  deploy needs no database.
+- The policy wins a conflict: a disabled deletion would be turned on again as soon as the policy changed its time.
 - Refuse `null` in the parameter schema: Prefect does not check the schema for scheduled runs, and `prefect deploy`
   writes its own.
 """

@@ -1,16 +1,19 @@
 """Decide which objects on a Prefect server belong to Tiering, and so may be changed by a deploy.
 
-A name is never enough, because other projects may use the same names.
+A deploy deletes deployments, and Tiering's automations mark runs without heartbeats as crashed. Mistaking another
+project's object for Tiering's would therefore do harm. A name is never enough, because other projects may use the same
+names.
 
-A deployment is ours if it has our mark, a job variable (`prefect_api.read_mark`). Those that a release or
-`prefect deploy` created have none; they are recognised by their content and then marked.
+A deployment belongs to Tiering if it has an ownership mark: the job variable `tiering` (`prefect_api.read_mark`). The
+mark records the deployment's name, installation and schedules. A user's copy of a deployment has a different name than
+its mark, and so does not belong to Tiering. Schedules are changed one by one, because replacing them would lose their
+pauses.
 
-A deploy deletes deployments, and our automations crash silent runs, so mistaking another project's for ours does harm.
-The job variable `tiering` records a deployment's name, installation and schedules; a copy has another name, and is not
-ours. Schedules are changed one by one, because replacing them loses pauses.
+Deployments created by an earlier release or by `prefect deploy` have no mark. They are recognized by their content and
+then marked. `prefect deploy` also removes existing marks. Until Tiering's next deploy, the monitor then counts no late
+runs and starts no flows.
 
-`prefect deploy` removes the marks, and until our next deploy the monitor counts no late runs and starts no flows.
-Secret blocks are read over REST, so the library does not import Prefect.
+Prefect's Secret blocks are read through the REST API, so that the library need not import Prefect.
 
 Rejected alternatives:
 

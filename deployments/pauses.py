@@ -1,8 +1,9 @@
 """Reapply users' pauses in Prefect after Prefect's database has been restored to an earlier time.
 
-That database is usually in the PostgreSQL server that Tiering recovers. Every change to the pauses is therefore saved
-in the backup repository under a new number, which is also stored in a Prefect variable. If the variable is behind the
-repository, the database was restored (by any tool), and the saved pauses are applied again. Nothing is ever resumed.
+Prefect's database is usually in the PostgreSQL server that Tiering recovers, so a recovery would undo recent pauses.
+Whenever the pauses change, Tiering therefore saves them in the backup repository under a new version number, and also
+stores that number in a Prefect variable. If the variable is behind the repository, the database has been restored (by
+any tool), and the saved pauses are applied again. This module only pauses, and never resumes anything.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """`python -m deployments.pool`: wait until `deployments.apply` has created the work pool, and print its name.
 
-A container's worker may start before the installation job. It must neither create the pool, which would then not be
-ours, nor poll another project's pool `local`. After a recovery, it must not take the runs of paused deployments.
+A container's Prefect worker waits in this way because it may start before the installation job has run. If the worker
+created the pool itself, the pool would not be marked as Tiering's. The worker must not poll another project's pool
+named `local` either. After a recovery, the worker must not pick up the runs of deployments that users had paused.
 """
 
 from __future__ import annotations

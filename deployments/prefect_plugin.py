@@ -1,6 +1,7 @@
-"""A Prefect plugin, with which the user's `prefect` command reaches a local server despite a proxy variable.
+"""A Prefect plugin that lets the user's `prefect` command reach a local Prefect server despite an HTTP proxy.
 
-That command takes only Prefect's own settings from `.env`, so a `no_proxy` there would have no effect.
+Setting `no_proxy` in `.env` would not work, because the `prefect` command reads only Prefect's own settings from that
+file.
 """
 
 from __future__ import annotations

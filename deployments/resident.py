@@ -1,5 +1,6 @@
-"""The entry point `python -m deployments.resident`. It starts the process that preloads the code and forks each flow
-run.
+"""The entry point `python -m deployments.resident`, which starts the fork server.
+
+The fork server imports Tiering's code once and then forks a process for each flow run, so that runs start quickly.
 """
 
 from deployments.runtime.resident import main

@@ -1,4 +1,4 @@
-"""Find, start and end flow runs of our deployments, on a server that other projects may use too."""
+"""Find, start and end the flow runs of Tiering's deployments, on a Prefect server that other projects may share."""
 
 from __future__ import annotations
 

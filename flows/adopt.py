@@ -1,7 +1,8 @@
-"""The flow that migrates a TradingAgents-CN database: survey, copy, follow, verify.
+"""The Prefect flow that migrates the MongoDB database of the application TradingAgents-CN into Tiering.
 
-A run ends as **Failed** if the comparison finds a missing or different row. The cutover is an operator's decision,
-so it is a command: `tiering adopt switch`.
+The flow has four steps: survey the database, copy it, copy later changes, and verify the copy. A run ends as **Failed**
+if the verification finds a missing or different row. The flow does not switch the application over, because that is an
+operator's decision. The command `tiering adopt switch` does so.
 """
 
 from __future__ import annotations

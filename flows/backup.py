@@ -1,8 +1,9 @@
 """The backup flows: take and verify backups, expire old ones, and check the WAL and oplog archives.
 
-Each server is backed up, and its backup is then test-restored or only verified. If a step fails, the server's next step
-does not start, the other servers continue, and the run ends as **Failed** and emits `tiering.backup.failed`. A backup
-that fails verification stays in the catalogue with its state.
+Each server is backed up, and its backup is then test-restored or only read back. If a step fails, the remaining steps
+for that server are skipped, and the other servers continue. The run then ends as **Failed** and emits the event
+`tiering.backup.failed`. A backup that fails verification stays in the list of backups, with a state that shows the
+failure.
 """
 
 from __future__ import annotations

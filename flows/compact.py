@@ -1,4 +1,4 @@
-"""The flow that compacts small lake files, so that Iceberg readers open fewer."""
+"""The Prefect flow that merges small Parquet files on S3 into larger files, so that queries have fewer to open."""
 
 from __future__ import annotations
 

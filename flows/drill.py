@@ -1,7 +1,8 @@
-"""The disaster recovery flows: a drill, and a real recovery.
+"""The Prefect flows for disaster recovery: a test on temporary servers (a drill), and a real recovery.
 
-A drill ends as **Failed** if it finds a defect or misses an objective; its report, evidence and notifications are
-produced either way. A recovery waits for approval before it writes. Both have a task for each store and stage.
+A drill ends as **Failed** if it finds a defect or misses a recovery objective (RTO or RPO). The drill produces its
+report, signed evidence and notifications even then. A real recovery waits for an operator's approval before it writes
+anything. Both flows run a separate task for each stage and each system, such as PostgreSQL or MongoDB.
 """
 
 from __future__ import annotations

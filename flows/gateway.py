@@ -1,4 +1,7 @@
-"""The flow that keeps the MongoDB behind the gateway at its hot window."""
+"""The Prefect flow that moves old documents out of a MongoDB database that is served through Tiering's proxy.
+
+The policy's `hot_windows:` sets the age at which documents leave. The proxy (the gateway) brings them back on demand.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,19 @@
-"""The flows that move units through the tiers: hot → warm → compressed → cold → archived → expired.
+"""The Prefect flows that move data through the tiers: hot → warm → compressed → cold → archived → expired.
 
-All five run the same DAG for different transitions. For each dataset: prepare → plan → begin, and then for each group
-of due units seal → check → copy → verify → commit (`submit_move`). Small units share a group; a large unit has its own.
-tiering/lifecycle/runs/run.py decides that order, also for `tiering run`.
+Data moves in units, each of which is one time range of a dataset. There is a flow for each of the five moves, and all
+run the same tasks. For each dataset, the tasks are prepare → plan → begin. Then each group of due units is made
+read-only, checked for data quality, copied, verified and committed (`submit_move`). Small units share a group, and a
+large unit has its own. tiering/lifecycle/runs/run.py decides this order, for both the flows and `tiering run`.
 
-A run ends as **Failed** if a unit or dataset failed; the message names them, and the others were still moved. It ends
-as **Quarantined**, a completed state, while a unit that has failed its checkpoint needs an operator. Otherwise
-it ends as Completed. Units that another run has leased are reported and skipped. So are those that wait for a
-budget of disk space or WAL, but a wait that needs a person fails the run. A deployment's run moves a backlog only up
-to `sweep.run_budget`, and queues another run for the rest.
+A run ends in one of these states:
+
+- **Failed**, if a unit or dataset failed. The message names the failures, and the remaining data was still moved.
+- **Quarantined**, which Prefect counts as completed, if a unit that failed its data quality check needs an operator.
+- **Completed** otherwise.
+
+A unit is reported and skipped if another run is working on it, or if it has to wait because of a limit on disk space or
+WAL. If such a wait cannot end without an operator, the run fails. A deployment's run works on a backlog only up to the
+limit `sweep.run_budget`, and queues another run for the rest.
 """
 
 from __future__ import annotations

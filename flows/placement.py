@@ -1,6 +1,7 @@
-"""The placement flow: frequently read datasets and units stay in a tier longer, rarely read ones leave sooner.
+"""The Prefect flow that keeps frequently read data in its tier longer, and lets rarely read data leave sooner.
 
-It moves nothing itself. It shifts the due dates that the next lifecycle run uses, within the policy's bounds.
+This flow moves no data. It only shifts the dates on which datasets and their time ranges become due to move, within the
+bounds that the policy sets. The next run of a move flow uses the new dates.
 """
 
 from __future__ import annotations

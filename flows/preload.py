@@ -1,4 +1,8 @@
-"""The flows of learned preloading: one stores the read log, the other trains the model that cache warming uses."""
+"""The Prefect flows that learn which cache keys to load before the application reads them.
+
+`collect_reads` moves the log of cache reads from Redis to S3. `train_preload` trains a prediction model on that log,
+for use by cache warming.
+"""
 
 from __future__ import annotations
 

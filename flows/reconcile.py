@@ -1,4 +1,7 @@
-"""The flow that reconciles the stores. It has no schedule: only a person knows when every store has been restored."""
+"""The Prefect flow that makes Tiering's metadata, the databases and S3 consistent after a restore or a failover.
+
+The flow has no schedule, because only an operator knows when every system has been restored.
+"""
 
 from __future__ import annotations
 

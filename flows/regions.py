@@ -1,7 +1,7 @@
-"""The multi-region flows: replication status, failover, failback, and the failover drill.
+"""The Prefect flows for several regions: report replication status, fail over, fail back, and test a failover.
 
-With a single region each does nothing. `tiering regions`, `tiering failover` and `tiering failback` do the same
-without Prefect, whose own database may be in the lost region.
+If only one region is configured, these flows do nothing. The commands `tiering regions`, `tiering failover` and
+`tiering failback` do the same work without Prefect, because Prefect's own database may be in the region that was lost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The flow that copies a range of cold rows into the warm tier, as temporary read copies."""
+"""The Prefect flow that temporarily copies a time range of rows from S3 into the warm database, for faster reads."""
 
 from __future__ import annotations
 

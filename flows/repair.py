@@ -1,4 +1,4 @@
-"""The flow that gets rows back from a backup, after an approval."""
+"""The Prefect flow that restores accidentally deleted or changed rows from a backup, once an operator approves."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The flow that requests restores of archived objects, and reports when they become readable.
+"""The Prefect flow that requests objects from S3 Deep Archive, and reports when they become readable.
 
-A restore takes hours, so no worker waits for it: each scheduled run polls once.
+S3 takes hours to restore an object. Instead of making a worker wait, each scheduled run checks the progress once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What all flows share: a run's parameters, time, name and result.
+"""Helpers that all of Tiering's Prefect flows use to handle a run's parameters, current time, name and result.
 
 A flow is written like this. Prefect's form shows the descriptions under `Args`, so every parameter needs one.
 

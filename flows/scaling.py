@@ -1,4 +1,7 @@
-"""The flow that adds and removes a store's nodes, according to `auto_scaling:` in the policy file."""
+"""The Prefect flow that adds and removes Redis masters or PostgreSQL replicas as their load changes.
+
+The section `auto_scaling:` in the policy file configures it.
+"""
 
 from __future__ import annotations
 

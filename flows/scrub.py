@@ -1,4 +1,4 @@
-"""The flow that finds and repairs missing and damaged lake objects."""
+"""The Prefect flow that checks the data files on S3, and repairs the files that are missing or damaged."""
 
 from __future__ import annotations
 

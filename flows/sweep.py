@@ -1,4 +1,8 @@
-"""The flow that deletes superseded copies after their undo window, and the leftovers of crashed runs."""
+"""The Prefect flow for the cleanup job (the sweep), which deletes data that is no longer needed.
+
+A move between tiers keeps the old copy of the data for a while, so that the move can be undone. This flow deletes such
+copies once that period is over. It also deletes what crashed runs have left behind.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Test restores on their own schedule. They take hours, so they stay out of the work queue of `flows.backup`."""
+"""Run test restores as a scheduled Prefect flow, to check that the backups can really be restored.
+
+A test restore can take hours, so it does not use the work queue that is reserved for `flows.backup`.
+"""
 
 from __future__ import annotations
 

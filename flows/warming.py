@@ -1,6 +1,7 @@
-"""The flow that warms the cache, at four times of each exchange's trading day and on demand.
+"""The Prefect flow that loads data into the Redis cache before applications ask for it (cache warming).
 
-On a day without trading it ends immediately.
+The flow runs at four times of each stock exchange's trading day, and on demand. On a day without trading it ends
+immediately.
 """
 
 from __future__ import annotations

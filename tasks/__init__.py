@@ -1,6 +1,7 @@
-"""The Prefect tasks that wrap the library's functions.
+"""The Prefect tasks that Tiering's flows run. Each task wraps functions of the `tiering` library.
 
-`tiering.tasks` loads `public.py` under another package name, so that module and all that it needs use relative imports.
+The tasks in `public.py` are also offered to users as `tiering.tasks`, which loads that file under another package name.
+`public.py` and the modules of this package that it needs must therefore use relative imports.
 """
 
 import pkgutil

@@ -1,6 +1,6 @@
 """Prefect tasks and artifacts for migrating a TradingAgents-CN database into the datasets.
 
-Its URL comes from TIERING_PLATFORM_URL, because a parameter would show the password in the UI.
+The database's URL comes from TIERING_PLATFORM_URL, because a flow parameter would show the password in the UI.
 """
 
 from __future__ import annotations

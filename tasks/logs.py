@@ -1,12 +1,12 @@
 """Configure logging for Tiering's flows and tasks, without changing other log records.
 
-The first flow or task that runs sets this up.
+The first flow or task that runs in a process applies the configuration.
 
-The UI and the worker show these records, so their text is escaped.
+The text of log records is escaped, because the Prefect UI and the worker display it.
 
-A TieringError is logged once, and without a traceback: it already says what failed, on what, and what to do.
-Prefect logs a task's error with its traceback, again with the task's final state, and again if it ends the flow.
-Other exceptions are defects, and keep their tracebacks.
+A TieringError is logged once, and without a traceback: its message already says what failed and what to do. By default,
+Prefect would log the error up to three times: with its traceback, with the task's final state, and at the end of the
+flow. Other exceptions are defects, and keep their tracebacks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Shared keyword arguments for `@task`, which set retries, caching and timeouts for each kind of task.
 
-A store retries a driver call for milliseconds, and these options retry a step for minutes. Nothing else retries, or
-attempts would multiply. No task has tags, because Prefect requests a concurrency slot per tag before each task run.
+Retries happen at two levels only. The database and S3 adapters retry a single call for milliseconds, and these options
+retry a whole task for minutes. A further level would multiply the attempts.
+
+No task has tags, because Prefect would request a concurrency slot for each tag before every task run.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Fill in a flow run's empty parameters with the values from its Prefect deployment.
 
-Prefect lets a null in a schedule or a run replace the deployment's value, and its UI stores such nulls unasked. To a
-flow, no data class means every class: `expire/news-data` would purge them all.
+In Prefect, a null parameter in a schedule or a run overrides the deployment's value, and the UI stores such nulls
+without being asked. That is dangerous, because Tiering's flows treat a missing data class as all classes. For example,
+the deployment `expire/news-data` would delete the expired data of every class instead of only the news.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The Prefect task and artifact for placement, which moves data earlier or later than the policy says."""
+"""The Prefect task that decides which data moves between tiers earlier or later than usual, and its artifact.
+
+These decisions, called placement, depend on how often the data is read, and on its age and importance.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Prefect tasks for a recovery, and its report page."""
+"""Prefect tasks that recover the databases from backups, and publish a report of the recovery."""
 
 from __future__ import annotations
 

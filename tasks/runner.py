@@ -1,4 +1,7 @@
-"""The task runner of the move flows: threads, or the Dask cluster of TIERING_DASK_SCHEDULER."""
+"""The Prefect task runner for the flows that move data between tiers.
+
+Tasks run in threads, or on a Dask cluster if TIERING_DASK_SCHEDULER is set.
+"""
 
 from __future__ import annotations
 

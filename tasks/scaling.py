@@ -1,4 +1,4 @@
-"""Prefect tasks for autoscaling."""
+"""Prefect tasks that add or remove Redis masters and PostgreSQL read replicas, depending on their load."""
 
 from __future__ import annotations
 

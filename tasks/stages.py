@@ -3,12 +3,13 @@
     planned = run_stage(plan_recovery, target)
     restored = after(planned).run(recover_source, recovery, source)
 
-A task ends in one of three ways. It completes. Or it finds a problem (`failed_if`): it is red in the graph, but has a
-result, and the flow goes on. Or it raises an exception, which ends the flow unless the task was only attempted.
+A task can end in three ways. It can complete normally. It can report a problem (`failed_if`), in which case it is red
+in the graph but still has a result, and the flow continues. Or it can raise an exception, which ends the flow unless
+the flow ran the task as an attempt that may fail.
 
-The stages of a drill, a recovery, a repair and a failover share an open operation, with its scratch servers or its
-lease. The first stage opens it in the flow's `ExitStack`, and the others take it as an argument. Such flows therefore
-run their tasks in threads.
+In a recovery, a recovery test, a repair or a failover, all tasks share one open operation, which holds temporary
+servers or a lock. The first task opens the operation in the flow's `ExitStack`, and the other tasks take it as an
+argument. Such flows must therefore run their tasks in threads of one process.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Detect hung tasks by running them under the flow run's watchdog (`tiering/monitor/watchdog.py`).
 
-A run that makes no progress is stopped: the waiting task and all later ones fail with NoProgress, and the flow ends as
-it does after any failure. If a task does not end even then, the process exits, but only if a worker started it for one
-of Tiering's flows.
+If a flow run makes no progress, the hung task and all later tasks fail with NoProgress, and the flow ends as it does
+after any failure. If the task still does not end, the whole process exits. That last resort is used only in a process
+that a Prefect worker started for one of Tiering's flows.
 """
 
 from __future__ import annotations

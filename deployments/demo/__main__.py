@@ -1,7 +1,8 @@
-"""The demo, on servers of its own in `build/demo`: `python -m deployments.demo`.
+"""The entry point `python -m deployments.demo`, which runs Tiering's demo on temporary servers in `build/demo`.
 
-Moves real S&P 500 bars from hot to warm to cold through Prefect deployments, queries all tiers, takes a backup, and
-runs a point-in-time recovery and a drill. The last line is `demo: OK`, or `demo: FAILED` with the reason.
+The demo uses Prefect deployments to move real S&P 500 price bars from the hot tier to the warm and cold tiers. It then
+queries all tiers, takes a backup, and runs a point-in-time recovery and a disaster recovery test. The last line of
+output is `demo: OK`, or `demo: FAILED` with the reason.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""What the full demo seeds and the results that it expects, derived from the seed, the date and the policies.
+"""Work out which sample data the full demo generates, and which results the demo must then produce.
 
-Ages are evaluated from the policy alone, independently of the planner that the demo checks. The module reads no clock
-and no store, so tests/deployments/test_demo.py can run it for every day of several years.
+Both follow from the random seed, the date and the tiering policies. The expected tier for data of each age is computed
+from the policy alone, without the move planner, because the demo checks that planner. This module uses no clock and no
+database, so tests/deployments/test_demo.py can run it for every day of several years.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""`tiering demo --full`: all six data classes through every transition, with faults; recovery, scaling and failover."""
+"""The long version of the demo, `tiering demo --full`.
+
+It takes all six classes of sample data through every kind of move between storage tiers, with deliberate faults. It
+also demonstrates recovery from backups, scaling and failover.
+"""
 
 from __future__ import annotations
 

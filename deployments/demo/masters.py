@@ -1,4 +1,7 @@
-"""The full demo adds a master to the Redis Cluster and removes it again, while sessions are written and read."""
+"""The full demo's scaling step, which adds a master to the Redis Cluster and removes it again.
+
+A simulated application keeps reading and writing user sessions meanwhile.
+"""
 
 from __future__ import annotations
 

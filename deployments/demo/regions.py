@@ -1,4 +1,8 @@
-"""The full demo's failover: a region is killed during writes, another takes over, the first returns as a replica."""
+"""The full demo's step that shows a failover between two regions.
+
+The primary region is killed while it is being written to. The second region takes over, and the first region then
+returns as a replica.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The demo's exception, and the full demo's summary table of rows, bytes and seconds per kind of move."""
+"""Define the error that a failed demo raises, and the summary table that the full demo prints.
+
+The table shows the rows, bytes and seconds for each kind of move between storage tiers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The context that all demo scenes share: the open stores, and a way to run Prefect deployments and wait."""
+"""Give the steps of the demo their database and S3 connections, and let them run Prefect deployments and wait."""
 
 from __future__ import annotations
 

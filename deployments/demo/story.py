@@ -1,4 +1,7 @@
-"""Start the servers for either demo in `build/demo`, run the demo, and stop the servers however it ends."""
+"""Run the short or the full demo: start its servers in `build/demo`, run its steps, and stop the servers.
+
+The servers are also stopped if the demo fails or is interrupted.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The default demo: S&P 500 bars through all tiers, one query, a backup, a PITR and a drill.
+"""The short, default version of the demo, which moves S&P 500 price bars through all storage tiers.
 
-Every result is compared with the source file. Ages count back from a dataset's newest row, here 31 December 2018, so
-the same years end in the same tiers on any date.
+It also runs a query, a backup, a point-in-time recovery and a disaster recovery test. Every result is compared with the
+file that the bars came from. The age of a row is measured from the dataset's newest row, here 31 December 2018, so each
+year ends up in the same tier whenever the demo is run.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Settings for a dedicated Prefect work queue and worker, so that other flow runs cannot block backups.
 
-The backup deployments of our pools have a work queue of their own. The main worker polls all queues, this one first. A
-second worker polls only this queue, so a backup starts even if slow or blocked runs fill the main one.
+In Tiering's work pools, the backup deployments have their own work queue. The main worker polls all queues, starting
+with the backup queue. A second worker polls only the backup queue, so a backup starts even if slow or blocked runs
+occupy the main worker.
 
-A container's entry point imports this module, so it imports nothing.
+This module has no imports, to keep the container entry point that uses it light.
 """
 
 QUEUE = "backups"

@@ -1,9 +1,10 @@
-"""Keep a MongoDB gateway running between `tiering down` and the next `tiering up`.
+"""Keep the gateway, Tiering's MongoDB proxy, running between `tiering down` and the next `tiering up`.
 
-Without a gateway, the application cannot reach its database.
+The application connects through the gateway, and cannot reach its database without it.
 
-Ordinarily the gateway is one of the fork server's services. `down` starts a second one, which takes over when the first
-ends. It is not a child of the supervisor, so it also outlives a systemd unit.
+Normally the gateway is one of the background services that `tiering down` stops. That command therefore starts a second
+gateway process, which takes over when the first process ends. The second process is not a child of Tiering's
+supervisor, so it also survives when the systemd unit is stopped.
 """
 
 from __future__ import annotations

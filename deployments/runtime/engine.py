@@ -1,13 +1,16 @@
-"""The work pool's command, `python -m deployments.engine`: runs one flow run, which dies with its worker.
+"""The launcher that a Prefect worker starts for each flow run: `python -m deployments.engine`.
 
-With arguments, it runs Prefect's CLI instead. The worker is started this way, because it needs the same imports.
-So does `deployments.apply`, which runs if the first argument is `--apply`.
+A flow run spends three quarters of its CPU time on imports. The launcher therefore hands the run to the fork server
+(forks.py), a process that has already imported everything. The launcher sends its environment, directory and streams,
+forwards signals, and exits with the run's status. A run is killed if its worker dies.
 
-A flow run spends three quarters of its CPU time on imports. This launcher therefore sends its environment, directory
-and streams to the fork server (`forks`), forwards signals, and exits as the run does. If the fork server is disabled
-or does not respond, the run executes here, as with `python -m prefect.engine`; in the latter case with one warning.
+If the fork server is disabled, the run executes in this process, as with `python -m prefect.engine`. The same happens,
+with a warning, if the fork server does not respond.
 
-It starts for every run, so it imports only a little of the standard library.
+If the launcher is given arguments, it runs Prefect's CLI instead, or `deployments.apply` if the first argument is
+`--apply`. The worker and the deploy are started this way because they need the same imports.
+
+This module is loaded for every run, so it imports only a little of the standard library.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Publish alerts as Prefect events, so that automations can start a flow or send a notification.
 
-A change of a replication lag alert also starts the flow `replication`, whose table shows the details. Signs of a
-restore or failover start the flow `reconcile`, which acts only if no rows were lost.
+Two kinds of alerts also start a flow. When a replication lag alert changes, the flow `replication` publishes a table
+with the details. When there are signs of a restore or failover, the flow `reconcile` makes the databases and S3
+consistent again, but only if no rows were lost.
 """
 
 from __future__ import annotations

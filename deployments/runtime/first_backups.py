@@ -1,7 +1,8 @@
-"""Give a new installation a verified backup of every store, without waiting for the schedules.
+"""Take and verify the first backups of a new installation right away, instead of waiting for the schedules.
 
-The work is done by runs of the deployments `backup/<store>-full` with the tag `first-backup`. Such a run verifies the
-backup that an archiver has taken, takes one if there is none, and does nothing if one has passed a test restore.
+For each system to back up, such as PostgreSQL, this module starts a run of the deployment `backup/<store>-full` with
+the tag `first-backup`. That run does nothing if a backup has already passed a test restore. Otherwise it verifies the
+backup that the WAL or oplog archiver has taken, or takes a backup if none exists.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The commands that `tiering up` suggests at its end. They follow from the policy file."""
+"""Choose, from the policy file, the commands that `tiering up` suggests to the user as next steps."""
 
 from __future__ import annotations
 

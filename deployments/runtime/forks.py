@@ -1,10 +1,12 @@
-"""The fork server's side of a flow run: preload the modules, and fork a process for each request of `engine`.
+"""Implement the fork server, which starts flow runs quickly by forking a process that has imported everything.
+
+A Prefect worker starts the launcher engine.py for each flow run, and the launcher sends its request over a socket:
 
     worker ── engine.py ══ socket ══ keeper ── run            keeper and run are forks of the fork server
 
-A run's *keeper* waits for it and forwards signals to it. It kills the run when engine.py disconnects, which happens
-when the worker dies. Keepers do not depend on the fork server, so it can exit or restart while runs continue.
-Linux only: see `engine.has_fork_server`.
+Each run has a *keeper*, a process that waits for the run and forwards signals to it. The keeper kills the run when
+engine.py disconnects, which happens when the worker dies. Keepers do not depend on the fork server, so the fork server
+can exit or restart while runs continue. Linux only: see `engine.has_fork_server`.
 """
 
 from __future__ import annotations

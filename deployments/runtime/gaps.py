@@ -1,4 +1,7 @@
-"""Check the WAL and oplog archives for gaps and lag. A change starts the flow `log-gaps`, which reports it."""
+"""A background service that checks the archived PostgreSQL WAL and MongoDB oplog for gaps and lag.
+
+When the findings change, the service starts the Prefect flow `log-gaps`, which reports them.
+"""
 
 from __future__ import annotations
 

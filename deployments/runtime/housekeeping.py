@@ -1,4 +1,7 @@
-"""The background service `housekeeping`: rotates logs, saves pauses, and removes what killed processes have left."""
+"""The background service `housekeeping`, which does routine maintenance while Tiering runs.
+
+It rotates log files, saves a record of what users have paused in Prefect, and cleans up after killed processes.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Interrupt handling for commands that start servers: exit at the first Ctrl-C, and leave no server running.
 
-Imports little, so that the handlers are in place within the first second.
+This module has few imports, so that the signal handlers are installed within a second of the command's start.
 """
 
 from __future__ import annotations

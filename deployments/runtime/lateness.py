@@ -1,6 +1,7 @@
-"""Late flow runs: after downtime, only the newest late run of a schedule executes; the others are marked as Skipped.
+"""Skip the scheduled flow runs that have piled up during downtime, except for the newest run of each schedule.
 
-Every flow of this project processes whatever is due when it runs, so a later run does the work of the earlier ones.
+The older runs are marked as Skipped. No work is lost, because each of Tiering's flows processes everything that is due
+at the time when it runs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Rotate the logs of a stack: `postgres.log` is copied to `postgres.log.1`, and then emptied.
+"""Rotate the log files of the servers that Tiering runs, by copying each file and then emptying it.
 
-The servers keep their logs open, and most cannot be asked to reopen them. They append, so they continue at the start of
-the emptied file. A line that is written between the end of the copy and the truncation is lost.
+For example, `postgres.log` is copied to `postgres.log.1`.
+
+The servers keep their logs open, and most cannot be asked to reopen them. The servers write in append mode, so they
+continue at the start of the emptied file. A line that is written between the end of the copy and the truncation is
+lost.
 """
 
 from __future__ import annotations

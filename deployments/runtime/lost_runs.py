@@ -1,9 +1,10 @@
 """End the flow runs that a crash left unfinished in Prefect, and free the concurrency slots that no run holds.
 
-Until then, such a run or slot blocks all later runs of its deployment. `tiering up` clears both before it starts its
-workers (`runs.reconcile`), and automations.yaml crashes a run whose heartbeats stop. But containers cannot know that no
-other worker is alive, and an automation never fires if the server lost the event that arms it. This check needs only
-what is in the server's database.
+Such a run or slot blocks all later runs of its deployment. Two other mechanisms cover most cases, but not all. `tiering
+up` clears runs and slots before it starts its workers (`runs.reconcile`), but a container cannot do that, because other
+workers may be alive. An automation in automations.yaml marks a run as Crashed when its heartbeats stop, but never fires
+if the Prefect server lost the event that arms it. The check in this module depends only on the Prefect server's
+database.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Drain the embedded server's work pool during a change that running flows would not survive, such as a new login.
+"""Pause the embedded Prefect server's work pool during a change that would break running flows, such as a new login.
 
-Runs that become due meanwhile start afterwards. If the change is interrupted, the next `tiering up` resumes the pool.
-A server of the user's is never paused: its login is not ours to change.
+The change waits until the running flows have finished. Runs that become due meanwhile start afterwards. If the change
+is interrupted, the next `tiering up` resumes the pool. A Prefect server that the user operates is never paused, because
+Tiering does not change its login.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Prefect's command line for the processes that run for months: the server and the workers."""
+"""Run Prefect's command line with settings that save memory, for the long-running Prefect server and workers."""
 
 from __future__ import annotations
 

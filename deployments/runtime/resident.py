@@ -1,4 +1,6 @@
-"""The fork server: `python -m deployments.resident --home DIRECTORY SERVICE …`.
+"""The main program of the fork server, a long-running process that lets flow runs start without slow imports.
+
+It is started as `python -m deployments.resident --home DIRECTORY SERVICE …`.
 
 It imports everything once, and then forks a process for each flow run (`forks`) and one for the background services
 (`services`). When the project's code changes, it re-executes itself without losing a run or a request.

@@ -1,4 +1,8 @@
-"""The restart loop that supervises the fork server, the services' process and each service."""
+"""A loop that restarts a process or a background service whenever it stops.
+
+It supervises the fork server (which starts flow runs), the process that hosts the background services, and each
+individual service.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""Rotate the secrets of a running stack: `tiering secrets change`.
+"""Change the passwords and keys of the running embedded servers. This implements `tiering secrets change`.
 
-A rotation has steps that must not be separated: `.env` and the server get the new password one after the other, and S3
-and Prefect are restarted. A worker process in its own session therefore does the work. If the command is killed, the
-worker completes the current secret and stops; if the worker is killed, the command starts another one. If both die, as
-in a power failure, stack.json holds both passwords, and the next `up` completes the rotation.
+Changing a secret must not stop halfway: `.env` and the server get the new password one after the other, and S3 and
+Prefect are restarted. The command therefore delegates the work to a worker process in a separate session. If the
+command is killed, the worker finishes the current secret and stops. If the worker is killed, the command starts another
+worker. If both die, as in a power failure, stack.json still holds the old and the new password, and the next `tiering
+up` completes the change.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The background services: WAL and oplog archiving, the heartbeat, the monitor, the mirror, housekeeping and others.
+"""Run Tiering's background services, such as WAL and oplog archiving, monitoring and housekeeping.
 
-They run as threads of one process, and so share their imports. A service that stops is restarted, and the cause is
+Other services write the heartbeat records that restores are checked against, and mirror data to other regions. All
+services run as threads of one process, and so share their imports. A service that stops is restarted, and the cause is
 written to its log.
 """
 

@@ -1,18 +1,20 @@
-"""`tiering up --foreground`: restart the processes of a running stack when they die.
+"""Implement `tiering up --foreground`, which watches Tiering's servers and workers and restarts those that die.
 
-A restart is `tiering up` in a child process: the same steps as after a reboot, and a failure there stops only what that
-child has started. Servers that an operator has stopped stay down.
+The supervisor restarts processes by running `tiering up` in a child process, so the same code handles a crash and a
+reboot. If that child fails, it stops only the processes that it has started. Servers that an operator has stopped stay
+down.
 
-Prefect's concurrency limits stay taken after a power cut, and runs that wait for them can fill the worker. A move's
-only lock is therefore the ledger's lease, which ends with its connection, and backups have a second worker. The
-supervisor runs `tiering up`, so one death and a reboot are the same code.
+After a power cut, Prefect's concurrency slots stay taken, and runs that wait for them can fill the worker. Moves of
+data therefore use no such slots. Their only lock is a lease in Tiering's metadata database, which ends with its
+connection. Backups have a second worker.
 
-Each worker restarts alone: Prefect labels a run with its worker's name, so the dead one's runs are known. Most servers
-cannot reopen their logs, so rotation copies and truncates, and can lose a line.
+Each worker can be restarted separately, because Prefect labels every run with its worker's name, which identifies the
+runs of a dead worker. Most servers cannot reopen their logs, so log rotation copies and truncates the files, and can
+lose a line.
 
 Rejected alternatives:
 
-- Prefect's lease storage on disk: we cannot configure a user's server, and the wait would still hold a place.
+- Prefect's lease storage on disk: we cannot configure a user's server, and a waiting run would still occupy the worker.
 - A concurrency limit on a queue for moves: it counts the whole pool, so it is wrong whenever the number of workers
   changes.
 - One systemd unit for each process: ports, passwords and the set of servers are chosen at run time, and macOS has no

@@ -1,10 +1,11 @@
-"""A container's entry point: `python -m deployments.worker OPTION …` runs a Prefect worker and its fork server.
+"""Run a Prefect worker in a container, along with the fork server that starts the worker's flow runs quickly.
 
-It takes the options of `prefect worker start`, and exits with the worker's exit code. Without `--pool`, it waits for
-the pool of our deployments. If the fork server exits, it is restarted; until then, flow runs start as plain processes.
-If the fork server is disabled, only the worker runs.
+The command is `python -m deployments.worker OPTION …`. It takes the options of `prefect worker start`, and exits with
+the worker's exit code. Without `--pool`, it waits for the work pool of Tiering's deployments. If the fork server exits,
+it is restarted; until then, flow runs start as plain processes. If the fork server is disabled, only the worker runs.
 
-With `--limit`, and unless `--work-queue` chooses the queues, a second worker keeps a place for backups.
+If `--limit` is given without `--work-queue`, a second worker is started for backups only, so that other runs cannot
+block them.
 """
 
 from __future__ import annotations
