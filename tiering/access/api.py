@@ -1,4 +1,4 @@
-"""The public names of `tiering.access`."""
+"""Collect the public names of `tiering.access`, the client through which applications read and write their data."""
 
 from tiering.access.client import Access
 from tiering.access.opening import SyncAccess, open_access, open_sync_access

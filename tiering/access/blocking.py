@@ -1,4 +1,7 @@
-"""The client's thread pools for cold reads and archival writes, which call synchronous `query` and `lifecycle` code."""
+"""Thread pools in which the asynchronous client runs blocking work: reading and writing Parquet files on S3.
+
+The threads are needed because the packages `query` and `lifecycle`, which do that work, are synchronous.
+"""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@
         bars = await access.read("market_bars", begin, end, where={"symbol": "600519"}, form="pandas")
         await access.write("positions", [row], mode="real_time")
 
-Use one client per event loop. It shares connections and running database loads among its callers, and is notified when
-data moves between tiers.
+Use one client per event loop. The client's callers share its connections, and concurrent requests for the same value
+share one database query. The client is notified when data moves between tiers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the client needs to know about a column's type: how to compare its values, and their Arrow type."""
+"""Tell the client how to compare the values of each column type, and which Arrow type represents the column."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Define the client's optional dependencies (extras), and import the modules that need them on demand.
 
-The package `tiering` installs all of them, and `tiering-client` has an extra for each (infra/client/pyproject.toml).
-Code that needs an extra's packages is in separate modules, which the rest of the client refers to through
-`Extra.module`.
+The full package `tiering` installs all of these dependencies. The smaller package `tiering-client` offers them as
+extras (infra/client/pyproject.toml). Code that needs an extra is kept in separate modules, which the rest of the client
+loads through `Extra.module`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Store, list and fetch the files of a dataset in bounded memory, for the client and `tiering files`.
+"""Upload, list and download the files of a dataset, such as models or reports, in bounded memory.
 
-A stored file is never replaced, so a write cannot race with a legal hold or a lock. A new version needs a new name.
+The application client and the `tiering files` commands use this module. A stored file is never replaced, so a write
+cannot race with a legal hold or an object lock. A new version of a file needs a new name.
 """
 
 from __future__ import annotations

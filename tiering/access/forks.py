@@ -1,7 +1,8 @@
-"""Keep a forked process away from its parent's connections.
+"""Prevent a forked child process from using or closing the client connections that it inherited from its parent.
 
-Closing them in the child would end the parent's sessions, and unregister them from the epoll instance that both
-processes share. So each descriptor is pointed at a dead socket, and the objects that own them are never finalized.
+If the child closed the connections, it would end the parent's database sessions, and unregister the sockets from the
+epoll instance that both processes share. Instead, the child points each inherited descriptor at a dead socket, and
+never finalizes the objects that own the descriptors.
 """
 
 from __future__ import annotations

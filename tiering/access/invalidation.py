@@ -1,4 +1,4 @@
-"""Find the cache keys that a written row invalidates."""
+"""Work out which Redis cache keys become outdated when the client writes a row."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Choose a cache entry's TTL from its key kind, the trading session and the volatility. The shortest applies."""
+"""Choose how long a cache entry stays valid (its TTL).
+
+The kind of key, the stock exchange's trading session and the price volatility can each set a limit. The shortest limit
+applies.
+"""
 
 from __future__ import annotations
 

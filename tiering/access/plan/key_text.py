@@ -1,4 +1,4 @@
-"""Escape the parts of a cache key, so that no input can produce another key."""
+"""Escape the parts of a cache key, such as a symbol or user ID, so that different inputs never give the same key."""
 
 from __future__ import annotations
 

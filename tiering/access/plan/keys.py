@@ -1,8 +1,9 @@
-"""The kinds of cache keys and their TTLs.
+"""Define the kinds of Redis cache keys, such as quotes and sessions, and the TTL of each kind.
 
-A kind builds keys: `QUOTE.key("600519", "CN")` is `quote:600519:CN`. Parts are escaped, so a symbol or user ID cannot
-produce another key or inject a hash tag. Per-user keys carry the hash tag of the user's range, as in
-`session:{007}:u-4711`, and therefore share one slot (sessions.py).
+Each kind builds its own keys. For example, `QUOTE.key("600519", "CN")` is `quote:600519:CN`. Parts are escaped, so a
+symbol or user ID cannot produce another key or inject a hash tag. Users are divided into numbered groups (sessions.py).
+A user's keys have the group's number as their hash tag, as in `session:{007}:u-4711`, and therefore share one Redis
+Cluster slot.
 """
 
 from __future__ import annotations

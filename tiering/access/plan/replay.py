@@ -1,8 +1,8 @@
-"""Decide whether a buffered write in a dead process's journal can still be applied to the database.
+"""Decide whether a buffered write that a crashed process left in its on-disk journal can still be applied.
 
-Before a write is acknowledged, the journal records the *version* of the row that it replaces: `xmin` in PostgreSQL, and
-a hash of the document in MongoDB. A replay is a compare-and-swap on it. That notices changes by any program, and needs
-no trigger and no column.
+Before a write is acknowledged, the journal records the *version* of the row that the write replaces. The version is
+`xmin` in PostgreSQL, and a hash of the document in MongoDB. After a crash, the write is applied only if the row still
+has that version (compare-and-swap). This detects changes made by any program, and needs no trigger or extra column.
 """
 
 from __future__ import annotations

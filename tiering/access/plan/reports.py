@@ -1,6 +1,7 @@
-"""The call reports that access clients publish every ten seconds, and the metrics aggregated from them.
+"""Define the reports in which clients tell the monitor about their calls, and aggregate them into metrics.
 
-Applications run in their own, often short-lived, processes. They append reports to a Redis stream for the monitor.
+Clients run in the applications' own processes, which are often short-lived. Each client therefore appends a report to a
+Redis stream every ten seconds, and Tiering's monitor reads the stream.
 """
 
 from __future__ import annotations

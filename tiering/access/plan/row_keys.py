@@ -1,8 +1,8 @@
 """Build the cache key of a row from its primary key, so that values equal in PostgreSQL get the same key.
 
-A cache key is *exact* if it belongs to only one row. If only PostgreSQL can compare a column's values, as under a
-nondeterministic collation, several rows share a key. A shared key can be invalidated, but nothing is read from it or
-stored under it.
+A cache key is *exact* if it belongs to only one row. Some values can be compared only by PostgreSQL, such as text under
+a nondeterministic collation. Several rows then share one cache key. The client can invalidate a shared key, but never
+reads or stores a value under it.
 """
 
 from __future__ import annotations

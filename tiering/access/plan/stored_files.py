@@ -1,4 +1,4 @@
-"""The names and descriptions of the files in a dataset of files."""
+"""Describe the files that are stored in a dataset, such as models or reports, and build their S3 keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Aggregate sentiment and prices by the hour, and correlate the two."""
+"""Aggregate a stock's sentiment scores and prices by the hour, and compute the correlation between them."""
 
 from __future__ import annotations
 

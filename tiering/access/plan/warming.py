@@ -1,7 +1,8 @@
 """Plan cache warming: which keys to load, in which order, and within how much memory.
 
-A warmed key saves one miss, since the second reader would hit anyway. Its value is therefore the probability of a read
-within its TTL, and its cost is its size. Keys are loaded in order of expected hits per byte until memory runs out.
+Loading a key in advance saves at most one cache miss, because the first read would have cached the key anyway. The
+benefit of loading a key is therefore the probability that it is read within its TTL, and the cost is its size. Keys are
+loaded in order of expected hits per byte until memory runs out.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Train the preload model with scikit-learn, and evaluate it on held-out days.
+"""Train the model that predicts which cache keys will be read, and evaluate it on days that it was not trained on.
 
-The days are replayed once, in order. A key's features are what was known at the time; its label is whether it was read.
+The log of cache reads is replayed once, day by day. A key's features describe what was known at the time, and its label
+is whether the key was then read. A scikit-learn gradient boosting model is trained on all but three days, calibrated on
+one day, and evaluated on two.
 
-Gradient boosting is trained on all but three days, calibrated on one and evaluated on two. The model is deployed only
-if 70% of its predicted uncached keys were read, and more than of those chosen by frequency or recency.
+The model is put to use only if 70% of the uncached keys that it predicted were read. Its predictions must also be
+better than choosing the most frequently or most recently read keys.
 """
 
 from __future__ import annotations

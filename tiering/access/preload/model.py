@@ -1,7 +1,8 @@
 """Train a model on the log of cache reads, and use it to predict which keys cache warming should load.
 
-Each nightly run stores a manifest, the read statistics (habits) as of the last complete day, and the model if it is
-good enough. The newest manifest is in effect. All objects are write-once arrays or JSON.
+Each nightly training run stores a manifest and the read statistics up to the last complete day. The run also stores the
+model, if the model is good enough. The newest manifest says what is in use. All stored objects are arrays or JSON, and
+are never overwritten.
 
 The design addresses three risks. A log of reads is personal data, so readers are logged as random numbers, and an
 erasure deletes one Redis key without rewriting the log. A pickled model can execute code, so the trees are stored as

@@ -1,7 +1,7 @@
 """Move the log of cache reads from its Redis stream into Parquet files on S3, and load it back by day.
 
-Each file is write-once and named after its first entry, so repeated or concurrent runs store each entry once. The
-cleanup job deletes old files. The log contains no user IDs (stores/redis/reads.py).
+Each file is named after its first log entry and is never overwritten, so repeated or concurrent runs do not store an
+entry twice. The cleanup job deletes old files. The log contains no user IDs (stores/redis/reads.py).
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
 """The access client's read paths, by cache key and by time range, across all tiers.
 
-The client must return and filter cold values as the hot tier does. It fetches them with the query engine, in a thread,
-so an application that reads no cold rows never loads DuckDB. PostgreSQL then casts, filters and ranks the values that
-are stored as text, and MongoDB filters documents with `$documents`.
+Values from the cold tier (Parquet files on S3) must be returned and filtered exactly as the hot database would do it.
+The client fetches cold values in a thread with Tiering's DuckDB query engine, which is loaded only when it is first
+needed. PostgreSQL then casts, filters and ranks the values that the files store as text. MongoDB filters cold documents
+with `$documents`.
 
-A cold read thus needs the hot server. A filter on an undeclared field sends the whole range to MongoDB, so declare the
-fields that you filter by.
+A cold read therefore needs the hot database server. If a filter uses a document field that the dataset does not
+declare, the whole time range is sent to MongoDB, so declare the fields that you filter by.
 
 Rejected alternatives:
 

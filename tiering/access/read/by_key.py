@@ -1,11 +1,13 @@
-"""Cache-aside reads by key. A hit is one GET. A miss is one database query, however many callers want the key.
+"""Read a value by key from the Redis cache, or from the database if it is not cached (cache-aside).
 
-| Redis | database | result |
-|---|---|---|
-| up | up | the cached value; a miss is filled under a lease |
-| down | up | the database's value, with single flight; nothing is cached |
-| up | down | the cached value with `is_confirmed=False`: a writer that bypassed Redis could not announce it now |
-| down | down | StoreUnavailable: immediately while the circuit breakers are open, and always within the budget |
+A hit costs one GET. A miss costs one database query, however many callers want the key. The result depends on which
+servers are available:
+
+- Both are up: the cached value is returned. After a miss, one reader gets the right (a lease) to fill the cache.
+- Only the database is up: its value is returned, and nothing is cached. Concurrent callers still share one query.
+- Only Redis is up: the cached value is returned with `is_confirmed=False`. A writer that could not reach Redis
+  announces its change through the database, so such a change would go unnoticed.
+- Both are down: StoreUnavailable is raised within the call's time limit, or at once if the circuit breakers are open.
 """
 
 from __future__ import annotations

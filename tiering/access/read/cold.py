@@ -1,7 +1,7 @@
 """Read a time range that may include cold rows on S3, for the access client.
 
-`ColdReader.read` returns an Arrow table of the values as they are stored. A ticket (a background read) keeps that
-table, and any process can convert it to rows, Arrow or pandas.
+`ColdReader.read` returns an Arrow table of the values as they are stored. When the read runs in the background
+(tickets.py), that table is saved as its result. Any process can then convert the table to rows, Arrow or pandas.
 """
 
 from __future__ import annotations

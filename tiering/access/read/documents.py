@@ -1,7 +1,8 @@
-"""Read a time range of a MongoDB collection from all tiers. For each `_id`, hot wins over warm over cold.
+"""Read a time range of a MongoDB collection from all storage tiers, for the application client.
 
-The tiers are read in that order, and the read starts again if data has moved between tiers in the meantime. MongoDB
-evaluates the filter for every tier: documents from the Parquet files are sent to it for that.
+The tiers are read in the order hot, warm, cold. If an `_id` occurs in several tiers, the document from the hottest tier
+is returned. The read starts again if data has moved between tiers in the meantime. MongoDB evaluates the filter for
+every tier, so documents from the Parquet files are sent to MongoDB to be filtered.
 """
 
 from __future__ import annotations

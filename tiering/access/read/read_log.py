@@ -1,8 +1,9 @@
-"""Log cache reads for the preload model. They are counted in memory, and sent to Redis once a minute.
+"""Log which cache keys are read, as training data for the model that predicts reads.
 
-Counting a read never raises, blocks or uses the network, and the counts are dropped if Redis is down. Only reads that
-return a value are counted, and only for kinds of keys that identify no person. Each reader is logged as a random number
-that only Redis can link to a user, for at most READER.seconds.
+Reads are counted in memory, and the counts are sent to Redis once a minute. Counting a read never raises, blocks or
+uses the network, and the counts are dropped if Redis is down. Only reads that return a value are counted, and only for
+kinds of keys that identify no person. Each reader is logged as a random number that only Redis can link to a user, for
+at most READER.seconds.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Route the client's time range reads to the tiers that hold the rows.
 
-Hot and warm rows come straight from their databases. Cold rows come through a ticket, which is a background read.
+Hot and warm rows come straight from their databases. Cold rows are read from S3 in the background, and the caller gets
+a handle for the result (a ticket).
 """
 
 from __future__ import annotations

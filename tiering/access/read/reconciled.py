@@ -1,6 +1,7 @@
-"""Reject a client's range read if it might miss rows, because a store was restored or the policy was edited.
+"""Refuse a client's read of a time range if Tiering's metadata may no longer say where all the rows are.
 
-The rules are those of lifecycle/integrity/marks.py and lifecycle/definitions/check.py.
+That can happen after a database was restored or the policy file was edited. The checks apply the same rules as
+lifecycle/integrity/marks.py and lifecycle/definitions/check.py.
 """
 
 from __future__ import annotations

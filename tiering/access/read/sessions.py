@@ -1,8 +1,8 @@
 """Read and write sessions and other values that exist only in Redis.
 
 These values stay valid after a failover or a slot migration, and while the database is down. A write waits for a
-replica, if there is one, so that the session survives the loss of its master. The locks that protect cached database
-values are not needed, because no database has a newer value.
+replica, if there is one, so that the session survives the loss of its master. Values that are cached from a database
+need locks to keep them from going stale. These values need no locks, because Redis has the only copy.
 """
 
 from __future__ import annotations

@@ -1,10 +1,14 @@
-"""Single flight: concurrent callers share one load of a value, and no caller gets a value older than its request.
+"""Let concurrent callers share one database query for a cache key (single flight), without returning stale data.
 
-A caller that arrived before the load queried the database gets the result as soon as it exists, even if the load has
-finished by the time the caller joins: on a busy machine the reply to its GET can be processed that late. Later callers
-wait until the cache lease proves the result *current*, meaning that nothing was written since before the query. Callers
-that joined before that check get the result, and the rest share the next load. As a result, 10,000 simultaneous misses
-cost one query under any load, with or without a cache.
+No caller gets a value that is older than its request:
+
+- A caller that arrived before the query was sent gets the query's result. This holds even if the query has finished by
+  the time the caller joins, because a busy machine can process the reply to the caller's Redis GET that late.
+- A caller that arrived later waits for a check that the result is still *current*, meaning that nothing was written
+  since before the query. The reader's lease on the cache key proves this.
+- Callers that join after that check share the next query.
+
+As a result, 10,000 simultaneous misses cost one query under any load, with or without a cache.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The database loaders for cache misses: one for each key kind in plan/keys.py. They read from any tier."""
+"""Load a value from the databases when it is missing from the Redis cache.
+
+Each kind of cache key in plan/keys.py has its own loader. The loaders can read from any storage tier.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Read a time range of a table from the hot and warm tiers, returning each row once.
 
-If one database holds both tiers, one statement reads them through `live.<dataset>`. Otherwise the hot tier is read
-first, so rows that move in between are seen twice rather than missed, and the hot row wins. Each statement checks in
-its own snapshot that the client's cached columns and data locations are current, and the read starts again if they are
-not.
+If one database holds both tiers, one statement reads both through the view `live.<dataset>`. Otherwise the hot tier is
+read first, so that a row that moves between the two reads is seen twice rather than missed. The hot copy of such a row
+is returned. The client caches each table's columns and the tier of each time range. Every statement checks, in its own
+snapshot, that this information is still current. If it is not, the read starts again.
 """
 
 from __future__ import annotations

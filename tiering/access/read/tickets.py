@@ -5,7 +5,7 @@ of up to ANSWER_BYTES, stay in the cache for an hour, so other processes can fet
 Glacier Deep Archive, a restore is requested, and the ticket reports the expected time and keeps retrying. Identical
 concurrent queries share one ticket.
 
-cold.py reads the rows.
+The reading itself is implemented in cold.py.
 """
 
 from __future__ import annotations

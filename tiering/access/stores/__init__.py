@@ -1,9 +1,9 @@
 """The access client's asynchronous adapters for PostgreSQL, MongoDB and Redis.
 
 The client is asynchronous, so it uses asyncpg and PyMongo's asynchronous client, at the price of a second PostgreSQL
-driver. It has its own pipelining Redis client, because it must know which server process answered; a hit takes about 45
-µs, against 110 µs for a bare `GET` and decode. Values are msgpack, with extension types that keep decimals and times
-exact.
+driver. For Redis, Tiering has its own pipelining client, because the cache must know which server process answered.
+With that client, a cache hit takes about 45 µs, compared with 110 µs for a bare `GET` and decode. Cached values are
+encoded as msgpack, with extension types that keep decimals and times exact.
 
 Rejected alternatives:
 

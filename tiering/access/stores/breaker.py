@@ -1,7 +1,8 @@
-"""A circuit breaker: after consecutive failures, calls to a store fail fast for a while, then one call is tried.
+"""A circuit breaker, which makes the client's calls to a server fail fast after several consecutive failures.
 
-The maintained libraries take locks, count by exception type or need a decorator. This one is on the path of every call
-and costs a few comparisons. The time is an argument, so tests control it.
+After a pause, one trial call is let through. Existing libraries are not used because they take locks, count failures by
+exception type, or need a decorator. This breaker runs on every call, and costs only a few comparisons. The current time
+is passed as an argument, so that tests can control it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""PyMongo's value types: their encoding, MongoDB's sort order, and their text. Needs the extra `documents`."""
+"""Encode, sort and format MongoDB's special value types, such as ObjectId and Decimal128, for the client.
+
+This module needs the optional dependencies of the extra `documents`.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
 """A timeout for remote calls that does not count the time during which this process was stalled.
 
 A timer that fires late means that the event loop was busy, and the reply may be waiting unread. The deadline is then
-extended by GRACE_SECONDS, until the timer fires on time or LIMIT_SECONDS have passed. When 10,000 callers wake in one
-loop iteration, `asyncio.timeout` fails most of them for the time the others took, and each failure costs more than the
-reply. Not suitable for limiting local work.
+extended by GRACE_SECONDS, until the timer fires on time or LIMIT_SECONDS have passed.
+
+`asyncio.timeout` is not good enough here. When 10,000 callers wake in one loop iteration, most of them time out only
+because the other callers used up the time, and handling each timeout costs more than handling the reply. Do not use
+this timeout to limit local work.
 """
 
 from __future__ import annotations

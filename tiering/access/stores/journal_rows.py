@@ -1,7 +1,8 @@
-"""COPY journal rows into PostgreSQL exactly once, by advancing the journal's position in the same transaction.
+"""Copy buffered rows from the client's on-disk journal into PostgreSQL, so that each row is written exactly once.
 
-Rows are copied directly into their table. On a duplicate key the transaction is rolled back, and the rows are upserted
-through a temporary table instead. The last row for each key wins.
+The transaction that writes the rows also records how far the journal has been written. Rows are copied directly into
+their table. On a duplicate key the transaction is rolled back, and the rows are upserted through a temporary table
+instead. The last row for each key wins.
 """
 
 from __future__ import annotations

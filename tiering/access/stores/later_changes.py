@@ -1,6 +1,7 @@
-"""Ask Tiering's metadata which people were erased, and which rows moved or were deleted, after a write.
+"""Look up which people were erased, and which rows were moved or deleted, since a buffered write was accepted.
 
-Times are exchanged as ages, so the clocks of this host and the server need not agree.
+The answers come from Tiering's metadata tables. Times are exchanged as ages ("so many seconds ago"), so the clocks of
+this host and the database server need not agree.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Send a query to a read replica that has replayed everything committed before the call.
 
-The primary is asked for its LSN and its replicas each time. A remembered LSN would miss other clients' writes, and
-after a failover, a remembered replica could be ahead on the old timeline.
+For every query, the client asks the primary for its current WAL position (LSN) and its list of replicas. Neither is
+cached. A cached LSN would miss other clients' writes, and after a failover, a replica from a cached list could be ahead
+on the old timeline.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Warm the cache: find candidate keys and load them in batches, as plan/warming.py decides.
 
-Keys are loaded by `Access.preload`, under the leases and fences of the normal read path, so a warmed entry is never
-older than an acknowledged write. Entry sizes are measured in Redis after each batch, which keeps the run within its
-budget even if the estimates were wrong.
+Keys are loaded by `Access.preload`, with the same locking as a normal read, so a warmed entry is never older than an
+acknowledged write. Entry sizes are measured in Redis after each batch, which keeps the run within its memory budget
+even if the estimates were wrong.
 """
 
 from __future__ import annotations

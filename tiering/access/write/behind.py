@@ -1,12 +1,13 @@
-"""Write-behind: rows are acknowledged once they are in the local journal, and flushed to their database in batches.
+"""Buffer the client's writes in a journal on local disk, and flush them to the database in batches (write-behind).
 
-A batch is flushed at BATCH_ROWS rows or after BATCH_SECONDS. The database stores the journal's position in the same
-transaction as the rows, so no acknowledged row is lost or duplicated after `kill -9` of this process, Redis or
-PostgreSQL (flushing.py). If the database falls behind, writers wait. Order is preserved within a journal, and a
-write in another mode first waits for the buffered rows of its keys. The journals of dead processes are replayed at the
-start and every minute (replay.py).
+A write is acknowledged as soon as it is in the journal. A batch is flushed at BATCH_ROWS rows or after BATCH_SECONDS.
+The database stores the journal's position in the same transaction as the rows, so no acknowledged row is lost or
+duplicated after `kill -9` of this process, Redis or PostgreSQL (flushing.py). If the database falls behind, writers
+wait. The writes in one journal keep their order. An unbuffered write first waits until any buffered rows with the same
+keys have been flushed. The journals of dead processes are replayed at the start and every minute (replay.py).
 
-Concurrent writes become one record, so 1,000 single-row calls cost little more than one large one.
+Concurrent writes are combined into one journal record, so 1,000 single-row calls cost little more than one call with
+1,000 rows.
 """
 
 from __future__ import annotations

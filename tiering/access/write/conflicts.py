@@ -1,4 +1,7 @@
-"""Find the rows of a dead process's journal that have changed since their write was acknowledged."""
+"""Find the buffered writes of a crashed process whose rows have been changed since the writes were acknowledged.
+
+Replaying such a write from the process's journal would overwrite the newer change.
+"""
 
 from __future__ import annotations
 

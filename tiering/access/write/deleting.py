@@ -1,4 +1,7 @@
-"""Implement `Access.delete`: find the matching keys with a read, then run `tiering.corrections` in a thread."""
+"""Delete rows from all storage tiers for the application client. This implements `Access.delete`.
+
+A read finds the keys of the matching rows. The package `tiering.corrections` then deletes the rows, in a thread.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Flush journal records to their databases, each row exactly once, and invalidate the affected cache keys.
+"""Write buffered rows from the client's journal to their databases exactly once, and invalidate their cache keys.
 
-Table rows are copied in the transaction that advances the journal's position. Documents are upserted by `_id` before
-the position advances. A batch is grouped by dataset. If the database refuses it, its halves are written one after the
-other. That restores the order which foreign keys need, and isolates the rows that are invalid (rejected.py).
+The database records the journal's position, which says how much of the journal has been written. Table rows are copied
+in the transaction that advances this position. Documents are upserted by `_id` before the position advances. A batch is
+grouped by dataset. If the database refuses a batch, the batch is split, and its halves are written one after the other.
+Splitting restores the original order, which foreign keys need, and isolates the rows that are invalid (rejected.py).
 """
 
 from __future__ import annotations

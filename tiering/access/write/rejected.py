@@ -1,7 +1,8 @@
-"""Keep track of buffered rows that were acknowledged but never written to their database.
+"""Keep track of buffered rows that the client acknowledged but never wrote to their database.
 
-Such a row was either rejected by the database or held back by a replay. When a person is erased, their entries lose
-both the row and the error text, which may quote the row.
+Either the database rejected such a row, or the replay after a crash withheld it to avoid overwriting a later change.
+When a person's data is erased, both the row and the error text are removed from that person's entries, because the
+error may quote the row.
 """
 
 from __future__ import annotations

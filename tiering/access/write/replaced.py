@@ -1,4 +1,7 @@
-"""Find the cache keys of the documents that a write replaces. Their symbol or time may differ from the new ones'."""
+"""Look up the MongoDB documents that a write will replace, so that their cache keys can be invalidated.
+
+The new documents are not enough to find those keys, because a write may change a document's symbol or time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Replay the journals of dead processes, together, in the order in which their writes were accepted."""
+"""Apply the buffered writes that crashed processes have left in their on-disk journals.
+
+The journals are merged, so that the writes are applied in the order in which they were accepted.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Write-through: write the database, then the cache, so that no read returns data older than an acknowledged write.
 
-1. Fence every key that the rows affect. Readers now query the database and do not fill the cache.
+1. Put a write lock (a fence) on every cache key that the rows affect. Readers now query the database and do not fill
+   the cache.
 2. Commit to the database.
 3. Remove the fences. If there was no concurrent writer, store the new row in the cache.
 4. Acknowledge the write.

@@ -1,4 +1,7 @@
-"""Look up the stored rows and documents that journal records replace (plan/replay.py)."""
+"""Look up the current versions of the rows and documents that buffered writes will replace.
+
+After a crash, plan/replay.py uses the versions to decide whether a buffered write can still be applied.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""A pipelined connection to one Redis server. While it is busy, the commands of a loop iteration are sent together.
+"""A pipelined asyncio connection to one Redis server, for the client's cache.
 
-A redis.asyncio pool is not used, for two reasons. A value is valid only if the server process that returns it also
-stored it (`ServerConnection.stamp`), and a pool hides which process replied. And 64 readers on one pipelined connection
-cost a third of what they cost on 64. Replies are parsed by hiredis.
+While the connection is busy, all commands from one iteration of the event loop are sent together.
+
+A redis.asyncio pool is not used, for two reasons. First, a cached value is valid only if the server process that
+returns it also stored it (`ServerConnection.stamp`), and a pool hides which process replied. Second, 64 readers on one
+pipelined connection cost a third as much as 64 readers on separate connections. Replies are parsed by hiredis.
 """
 
 from __future__ import annotations

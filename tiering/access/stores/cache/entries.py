@@ -1,20 +1,23 @@
-"""The cache's consistency protocol: values, leases and fences, and the Lua scripts that change them.
+"""The protocol that keeps the Redis cache consistent with the database, and the Lua scripts that implement it.
 
 A key holds one of:
-- a *value* `V`, or a cached absence `N`: state, stamp, nonce, fresh-until time and payload;
+- a *value* `V`, or `N` if the database has no value. Both consist of a state, stamp, nonce, fresh-until time and
+  payload;
 - a *lease* `L`: a reader missed and is querying the database. Only the holder may fill the key;
 - a *fence* `F`: a writer is about to change the database. Readers query the database and do not fill.
 
-This is linearizable as long as the server loses nothing. A value is stored either under a lease that no fence has
-replaced since before the database was read, or by a writer whose fence was the only one since before its commit. It is
-removed before the next commit starts, so it always equals what the database would return. Source: Nishtala et al.,
-"Scaling Memcache at Facebook", NSDI 2013, §3.2.1. The fence replaces their delete after the write, because a writer can
-die between the two.
+Reads are linearizable as long as Redis loses no data, because a cached value always equals what the database would
+return. A reader stores a value only if no fence has replaced its lease since before it queried the database. A writer
+stores a value only if no other writer has fenced the key since before its commit. The value is removed before the next
+commit starts.
 
-The *stamp* covers losses in a crash or failover. It identifies the Redis process that stored the value and the epoch
-kept by the database (trust.py), and a value is valid only if it matches the stamp of the connection that reads it. A
-lost fence leaves no trace, so a server accepts no values for FENCE_SECONDS after it starts or is promoted. By then
-every write whose fence it may have lost has ended.
+The leases come from Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013, §3.2.1. That paper deletes the key
+after a write. Tiering sets a fence beforehand instead, because a writer can die between the write and the delete.
+
+The *stamp* protects against data that Redis loses in a crash or failover. It identifies the Redis process that stored
+the value, and the cache's epoch, a counter in the database (trust.py). A value is valid only if its stamp matches the
+stamp of the connection that reads it. A lost fence leaves no trace, so a server accepts no values for FENCE_SECONDS
+after it starts or is promoted. By then every write whose fence it may have lost has ended.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Route keys to servers. Detects whether the URL is a standalone Redis or a cluster.
+"""Choose the Redis server for each cache key, for both a standalone Redis and a Redis Cluster.
+
+The kind of server is detected automatically.
 
 A MOVED reply updates the slot map. After a failure, the map is reloaded from any node that responds.
 """

@@ -1,11 +1,13 @@
 """The journal, which keeps buffered writes on disk until the database has them.
 
-Encoding a row for the journal and again for `COPY` cost more than PostgreSQL spent on it. The journal therefore stores
-the COPY text that is sent, at 1.3 µs for a bar. Values are validated before the acknowledgement, and a rejected batch
-is bisected. The journal's first line has its version, and one of a newer version is left untouched.
+The journal stores each row in the text format of PostgreSQL's `COPY`, exactly as it is later sent, which takes 1.3 µs
+for a price bar. Encoding rows separately for the journal and for `COPY` took longer than PostgreSQL needed to insert
+them. Values are validated before a write is acknowledged. If the database rejects a batch, the batch is split in halves
+to find the invalid rows. The journal's first line gives its format version, and a journal with a newer version is left
+untouched.
 
-A write-through that took under 25 ms does not wait for Redis to remove its fences, which cannot have been lost in that
-time on an unbroken connection.
+An unbuffered write (write/through.py) locks its cache keys in Redis. If the write took under 25 ms, it does not wait
+for Redis to remove the locks, because they cannot have been lost in that time on an unbroken connection.
 
 Rejected alternatives:
 

@@ -1,12 +1,13 @@
-"""The journal: a durable queue on local disk, with group commit and crash recovery.
+"""Append the client's buffered writes to the journal, a durable queue on local disk with group commit.
 
-It is not a Redis stream, because Redis Cluster replicates asynchronously and a failover loses acknowledged writes
-regardless of `appendfsync`. The journal survives `kill -9` of every process, but not the loss of its disk. If that
-matters, use `real_time` writes, which reach the database before they are acknowledged.
+The journal is not a Redis stream, because Redis Cluster replicates asynchronously and a failover loses acknowledged
+writes regardless of `appendfsync`. The journal survives `kill -9` of every process, but not the loss of its disk. If
+that matters, use `real_time` writes, which reach the database before they are acknowledged.
 
-A journal is a directory of segments (segments.py), each named after its first record number. One process holds a
-directory at a time (flock). A process that opens the root takes over the directories of dead processes. A forked
-child closes its copies of the descriptors, so that it neither writes to its parent's journal nor keeps it locked.
+A journal is a directory of segment files (segments.py), each named after its first record number. One process holds a
+directory at a time (flock). A process that opens the journals' parent directory takes over the journals of crashed
+processes. A forked child closes its copies of the descriptors, so that it neither writes to its parent's journal nor
+keeps it locked.
 """
 
 from __future__ import annotations

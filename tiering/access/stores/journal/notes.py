@@ -1,7 +1,9 @@
-"""Record a journal's flushes in its file `notes`, so that a replay after a crash recognizes its own writes.
+"""Record which database transactions wrote a journal's buffered rows, in the journal's file `notes`.
 
-The file is not synced, and write errors are ignored, so that a full disk does not stop the flush. If a transaction's
-note is missing, a replay assumes that another program wrote its rows, and holds back later writes to those rows.
+When the journal is replayed after a crash, these notes distinguish the journal's own writes from changes by other
+programs. The file is not synced, and write errors are ignored, so that a full disk does not stop rows from reaching the
+database. If a transaction's note is missing, the replay assumes that another program wrote those rows, and does not
+apply the journal's later writes to them.
 """
 
 from __future__ import annotations

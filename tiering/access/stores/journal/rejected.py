@@ -1,6 +1,7 @@
-"""Maintain a journal's `rejected.jsonl`, which lists acknowledged rows that never reached their database.
+"""Maintain the file `rejected.jsonl`, which lists buffered rows that were acknowledged but never reached the database.
 
-Each line is one row. Any process may rewrite the file to remove an erased person, so it has a lock of its own.
+Each write journal has such a file, with one row per line. The file has its own lock, because any process may rewrite it
+to erase a person's data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The file format of journal segments, and the repair of damaged ones.
+"""Define the format of the files (segments) in the client's journal of buffered writes, and repair damaged files.
 
 A segment starts with FORMAT. A record is a header (marker, payload length, payload checksum, record number, header
 checksum) followed by the payload. A process that is killed while writing leaves a torn record: a partial header, or a
