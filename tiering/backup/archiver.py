@@ -1,4 +1,4 @@
-"""The background service that archives a store's WAL or oplog for as long as the policy file asks for it."""
+"""The background service that archives PostgreSQL's WAL or MongoDB's oplog, for as long as the policy asks for it."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Verify a deduplicated backup without rereading all the chunks that it shares with earlier backups.
 
 Chunks are immutable, so a chunk that was verified for an earlier backup is skipped, and the cost is proportional to the
-changes. A sample of old chunks is reread to detect decay (`plan/rereading.py`). The baseline is the last backup that
-passed a check, so the chunks of an unchecked backup are covered by the next check.
+changes. A sample of old chunks is reread to detect decay (`plan/rereading.py`). Only the chunks of the last backup that
+passed a check count as verified. If a backup was never checked, the next check therefore reads its chunks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replace a directory safely: restore into a sibling directory, and rename the sibling once it is complete."""
+"""Restore a directory safely: write into a sibling directory, and rename that into place once it is complete."""
 
 from __future__ import annotations
 

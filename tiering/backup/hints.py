@@ -1,4 +1,4 @@
-"""Hints that several errors about backups share."""
+"""Shared texts that backup error messages use to tell the user what to do next."""
 
 LIST_BACKUPS_HINT = "To list the backups, run `tiering backups`."
 OTHER_BACKUP_HINT = f"Choose another backup. {LIST_BACKUPS_HINT}"

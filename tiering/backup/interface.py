@@ -1,6 +1,7 @@
-"""The interface through which commands, tasks, drills and recoveries back up and restore any store.
+"""The common interface for backing up and restoring a system (a store), such as PostgreSQL, MongoDB or Redis.
 
-Each store implements it in `<store>/backups.py`, and `api.backups_of` selects the implementation.
+Commands, Prefect tasks, recoveries and disaster recovery tests all use this interface. Each system implements it in
+`<store>/backups.py`, and `api.backups_of` selects the implementation.
 """
 
 from __future__ import annotations

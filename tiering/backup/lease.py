@@ -1,9 +1,9 @@
 """Leases (expiring locks) in the backup repository, which prevent concurrent backups of the same source.
 
-Each holder gets a higher number, its epoch (`stores/epochs.py`). The holder must close its epoch before it publishes a
-backup. A process that takes over an expired lease must close the same epoch. Only one of the two can succeed, whatever
-their clocks show, so a holder that was wrongly presumed dead cannot publish. A lease also ends when its holder's
-process is seen to be gone.
+Each new holder of a lease gets a higher number, called an epoch (`stores/epochs.py`). An epoch can be closed only once.
+The holder must close its epoch before it publishes a backup, and a process that takes over an expired lease must close
+that same epoch. Only one of the two processes can succeed, whatever their clocks show, so a holder that was wrongly
+presumed dead cannot publish. A lease also ends when its holder's process is seen to be gone.
 """
 
 from __future__ import annotations

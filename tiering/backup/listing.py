@@ -1,7 +1,8 @@
-"""Store and read the table of contents (the listing) of a deduplicated file or lake backup.
+"""Store and read the table of contents (the listing) of a deduplicated backup of files or S3 buckets.
 
-A listing consists of the chunk table, and one line of JSON for each file or object. A restore needs only `list`.
-`changes` lets code that reads all backups, such as retention, skip the entries that it has already seen.
+A listing consists of the chunk table, and one line of JSON for each file or object. It is stored in two forms. `list`
+is complete, and is all that a restore needs. `changes` has only the entries that are new since an earlier backup, which
+lets code that reads all backups, such as retention, skip the entries that it has already seen.
 
     backups/<store>/<source>/<backup id>/list.<n>       everything
     backups/<store>/<source>/<backup id>/changes.<n>    what its base, an earlier backup, does not list

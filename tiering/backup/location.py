@@ -1,4 +1,7 @@
-"""Prepare a backup location, copy backups to another one, and find out whether it shares the data's disk."""
+"""Prepare the bucket or directory that holds the backups, and copy backups to another location.
+
+This module also detects whether the backups are on the same disk as the data that they protect.
+"""
 
 from __future__ import annotations
 

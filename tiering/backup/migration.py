@@ -1,4 +1,7 @@
-"""Take a full backup after an embedded MongoDB directory has been migrated, because its oplog starts anew."""
+"""Take a full backup after an upgrade has migrated the embedded MongoDB server's data directory.
+
+The migration starts a new oplog, which does not continue from the earlier backups.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Dry-run the first steps of a backup, so that `tiering doctor` can tell whether a backup would start.
 
-Nothing is stored, and no lease is taken.
+The check stores nothing, and does not take the lock that a real backup holds.
 """
 
 from __future__ import annotations

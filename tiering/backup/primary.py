@@ -1,7 +1,8 @@
-"""Record which database cluster is production (the primary) when a source has backups of several clusters.
+"""Record which database cluster is the production cluster, when several were backed up under one server name.
 
-Each confirmation is an empty object, `primary/<store>/<source>/<number>-<incarnation>`. The highest number counts, so
-the order does not depend on a clock.
+Each time a cluster is confirmed as production, an empty object `primary/<store>/<source>/<number>-<incarnation>` is
+written to the backup repository. `<incarnation>` is the cluster's ID. The object with the highest number is in effect,
+so the order does not depend on a clock.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""Cache a source's backup records in one object, so that listing 720 hourly backups does not take 720 requests.
+"""Cache the descriptions (records) of all backups of a server in a single object in the backup repository.
+
+Without this index, listing 720 hourly backups would take 720 requests.
 
     index/<store>/<source>/<random>     the IDs of the keys that read the records, then one record per line
 
-Retention rewrites it. It is only a cache: records never change, and the catalogue's names say which backups exist.
+Backup retention rewrites the index. An outdated index does no harm, because records never change, and the object names
+in the backup catalogue still decide which backups exist.
 """
 
 from __future__ import annotations

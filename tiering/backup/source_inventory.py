@@ -1,10 +1,11 @@
-"""Store a list of what the source contained during a backup, and compare test restores with that list.
+"""Store a list of what a server or directory contained during its backup, and compare test restores with that list.
 
 `plan/source_inventory.py` defines the comparison.
 
     backups/<store>/<source>/<backup id>/source-<random>.<n>    one line of JSON for each item
 
-The record has only a summary, so that it does not grow with the source. A restore never needs these objects.
+The backup's catalogue record holds only a summary of the list, so that the record stays small. A restore never needs
+the list.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
 CLI commands call the steps directly, and Prefect flows run them as tasks.
 
-Each step reads the clock itself. A restore chooses a snapshot by its date, so the backup of a run that was late or
-retried must not carry the time for which it was scheduled: it has the writes since then.
+Each step reads the clock itself, instead of using the run's scheduled time. A run that is late or retried backs up
+writes made after its scheduled time. Labeling that backup with the scheduled time would mislead a restore, which
+chooses a snapshot by its date.
 """
 
 from __future__ import annotations

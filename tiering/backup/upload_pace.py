@@ -1,8 +1,9 @@
 """Let a WAL or oplog archiver delay uploads that contain only heartbeats, because each request costs money.
 
-A recovery restores all stores to the same time, which every archive must have reached. So while any archiver sees real
-writes, the others upload their heartbeats immediately too. The archivers signal this to each other through their
-sessions in the warm PostgreSQL database.
+Heartbeats are records that Tiering writes every second to test restores. A recovery restores all databases to the same
+time, so every archive must have reached that time. While any archiver sees real writes, the other archivers therefore
+upload their heartbeats immediately too. The archivers signal this to each other through their sessions in the warm
+PostgreSQL database.
 """
 
 from __future__ import annotations

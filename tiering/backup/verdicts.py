@@ -1,4 +1,7 @@
-"""Decide whether an error in a check shows that the backup is bad. A FAILED backup is not used for restores."""
+"""Decide whether an error during the verification of a backup means that the backup itself is bad.
+
+The distinction matters because a backup that is marked FAILED is no longer used for restores.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Snapshots of the application data and the configuration. Start with `backups.py`."""
+"""Back up and restore the application's data directory and the configuration files. Start with `backups.py`."""

@@ -1,4 +1,4 @@
-"""The settings that a configuration backup saves: `.env`, updated with those that come from the environment."""
+"""Collect the settings to save in a configuration backup: the values in `.env`, overridden by the environment."""
 
 from __future__ import annotations
 

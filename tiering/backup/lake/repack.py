@@ -1,8 +1,9 @@
-"""Remove the bytes of deleted objects from a lake backup's chunks, so that erased rows eventually expire.
+"""Rewrite the chunks of an S3 bucket backup without the bytes of deleted objects, so that erased rows can expire.
 
-Objects share chunks, and retention keeps a chunk as long as any of its objects is needed. After repacking, erased rows
-expire with the backups that list them. The surviving bytes are read from the backup repository, because the original
-objects may be large or in deep archive.
+A backup packs several S3 objects into one chunk, and the chunk is kept as long as any of those objects is needed.
+Without repacking, erased rows could therefore stay in the backup repository indefinitely. After repacking, they expire
+with the backups that list them. The bytes to keep are read from the backup repository, because the original objects may
+be large or in S3 Deep Archive.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Read archived oplog ranges, which the archiver may merge at any time."""
+"""Read MongoDB's archived oplog from the backup repository, even while the archiver merges its small objects."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Make a MongoDB restore all-or-nothing: the server keeps its old data unless the restore succeeds.
 
-`stores/mongo/staging.py` describes the protocol.
+The data is restored into staging collections, which then replace the live collections. See `stores/mongo/staging.py`.
 """
 
 from __future__ import annotations

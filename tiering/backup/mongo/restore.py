@@ -1,8 +1,9 @@
-"""Point-in-time recovery of MongoDB from a dump, the oplog of the dump, and the archived oplog.
+"""Restore MongoDB to a point in time, by loading a dump and replaying the oplog entries up to that time.
 
 A restore selects a backup, refuses a target that it cannot reach exactly, and checks every object before it writes. It
-builds the collections beside the server's own, reads all documents back, builds the indexes, and only then swaps them
-in. The server gets a new incarnation id, so that its future oplog is archived apart from the original's.
+builds new collections beside the live ones, reads all documents back, builds the indexes, and only then swaps the new
+collections in. The restored server gets a new history ID (its incarnation), so that its future oplog is archived
+separately from the original server's.
 """
 
 from __future__ import annotations

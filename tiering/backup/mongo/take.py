@@ -3,12 +3,15 @@
 Documents change while the dump is read. Replaying the oplog from before the dump's start to its end makes it consistent
 at one cluster time, `ends`. The archived oplog (`oplog.py`) continues from there. A snapshot read is not used because
 MongoDB keeps only five minutes of history, which a large dump outlasts. Users and roles are not backed up: they are
-created when a server is set up. The fact `left_out` names them, and whatever else a backup lacks.
+created when a server is set up. The entry `left_out` in the backup's metadata lists them, along with anything else that
+the backup lacks.
 
-Replay goes by name, so a backup lists each collection under the name that it had at the start. One that is renamed
-meanwhile is dumped again. One that is created meanwhile, as by `$out`, comes from the oplog alone.
+Oplog replay finds collections by name, so a backup lists each collection under the name that it had when the dump
+started. A collection that is renamed during the dump is dumped again. A collection that is created during the dump, for
+example by `$out`, is restored from the oplog alone.
 
-Objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson.…`, `oplog.bson.…`.
+A backup consists of these objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson.…`,
+`oplog.bson.…`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The oplog entries written during a dump, which are stored while the dump runs and read back in parts."""
+"""Store the oplog entries that MongoDB writes while a dump is running, and read them back in parts.
+
+A restore replays these entries to make the dump consistent.
+"""
 
 from __future__ import annotations
 

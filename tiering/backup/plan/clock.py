@@ -1,4 +1,7 @@
-"""Detect a wrong clock from the times of backups and archived ranges, so that retention does not act on it."""
+"""Detect a wrong system clock from the timestamps of backups and of archived WAL or oplog.
+
+With a wrong clock, backup retention could delete backups that have not expired yet.
+"""
 
 from __future__ import annotations
 

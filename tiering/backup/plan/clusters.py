@@ -4,8 +4,9 @@ A second cluster may be the new primary after pg_upgrade, a staging server, or a
 data loss. The backups do not show which of these it is, so a restore to `latest` keeps using the known primary's
 cluster until a person confirms another cluster.
 
-Choosing the cluster that was archived last, as is done for timelines, could restore an empty server. `tiering
-take-over` cannot serve as the confirmation, because an empty server also needs that command before it can be backed up.
+Choosing the cluster that was archived last, as is done for timelines, could restore an empty server. The command
+`tiering take-over`, which lets a new server replace the original, cannot serve as the confirmation, because an empty
+server also needs that command before it can be backed up.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Describe a collation whose version has changed, and the statements that make its indexes valid again."""
+"""Describe a PostgreSQL collation whose version has changed, and the SQL statements that repair its indexes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decide from object timestamps which objects a store held at an earlier time, the cutoff.
+"""Decide from their timestamps which objects were already in the backup bucket at an earlier time, the cutoff.
 
 An object with an ambiguous timestamp counts as stored after the cutoff.
 """

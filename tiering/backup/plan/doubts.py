@@ -1,7 +1,8 @@
-"""Decide which backups a failed test restore puts in doubt, and what to assume about them.
+"""Decide how to treat a backup whose test restore failed for an unclear reason.
 
-An error does not always show whether the backup or the scratch server is at fault. Such a backup keeps its state, so
-that a recovery can still try it. Reports assume that it is bad, and retention allows for both possibilities.
+An error does not always show whether the backup or the temporary test server is at fault. Such a backup is not marked
+FAILED, so that a recovery can still try it. Reports assume that the backup is bad. Retention keeps enough backups to be
+safe whether it is good or bad.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The manifest of a logical backup, and which entries of its pg_dump archives a restore runs."""
+"""Define the manifest of a pg_dump backup, and choose which entries of the dump a restore executes."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Choose the weekly, monthly and yearly backups to keep, and the matching backups of the other stores.
+"""Choose the weekly, monthly and yearly backups to keep, so that all systems can be restored to the same moments.
 
-A recovery restores all stores to the same time. Once its WAL has expired, a backup of the ledger (Tiering's records in
-PostgreSQL) can be restored only to the moment when the backup ended. Retention must therefore keep what the other
-stores need to reach that moment.
+A recovery restores PostgreSQL, MongoDB and the other systems to one point in time. Once the WAL has expired, an old
+backup of Tiering's metadata in PostgreSQL can be restored only to the moment when that backup ended. Retention must
+therefore also keep the backups that the other systems need to reach that moment.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Classify new WAL as idle (only heartbeats and the like) or urgent to archive. In doubt, it is urgent.
+"""Decide whether new PostgreSQL WAL must be archived at once, or can wait because the server is idle.
 
-Only headers are read. Their layout is that of xlog_internal.h and xlogrecord.h, which is the same since PostgreSQL 9.5.
-A change counts when its transaction ends, because no restore can have it earlier.
+WAL can wait if it contains only background activity, such as Tiering's own heartbeat writes. In case of doubt it is
+archived at once. A change counts only when its transaction ends, because no restore could include it earlier.
+
+Only the WAL's headers are read. Their layout is defined in xlog_internal.h and xlogrecord.h, and has not changed since
+PostgreSQL 9.5.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Choose which already verified backup chunks to read again, in order to detect storage decay.
 
-Time is divided into cycles, and a chunk's name gives it a fixed position in each. A check reads the chunks whose
-positions have passed since the previous one. So each is read once per cycle, however often backups run.
+Time is divided into cycles, and each chunk is due at a fixed point of every cycle, which is derived from the chunk's
+name. A check reads the chunks that have become due since the previous check. Each chunk is therefore read once per
+cycle, however often backups run.
 """
 
 from __future__ import annotations

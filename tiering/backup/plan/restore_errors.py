@@ -1,6 +1,7 @@
-"""Read from psql's messages which statement of a logical restore failed, and in which function.
+"""Parse psql's error output to find which statement failed while restoring a pg_dump backup, and in which function.
 
-Only names are kept. The other lines of a message may quote a row, or a user mapping with its password.
+Only names are taken from the output. The rest is discarded, because it may quote a row, or a user mapping with its
+password.
 """
 
 from __future__ import annotations

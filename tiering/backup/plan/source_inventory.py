@@ -1,8 +1,9 @@
 """Check that a test restore is complete, by comparing it with an independent listing of the source.
 
-The source's tables, collections or files are measured before and after the backup, by another route than the backup
-uses. An item in both readings must be in the restore, with about the smaller of its two sizes. A FAILED backup is not
-used for restores, so a shortfall that a concurrent write may explain is reported without failing the backup.
+The source is the server or directory that was backed up. Its tables, collections or files are listed and measured
+before and after the backup, by a different method than the backup uses. An item that appears in both listings must be
+in the restored data, and must have roughly the smaller of its two measured sizes. If a concurrent write could explain a
+shortfall, the shortfall is only reported. The backup is not marked FAILED, because that would exclude it from restores.
 """
 
 from __future__ import annotations

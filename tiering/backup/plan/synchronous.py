@@ -1,6 +1,7 @@
 """Decide from `synchronous_standby_names` whether the WAL archiver may report a flush position.
 
-PostgreSQL takes every WAL receiver that matches the setting and reports one for a synchronous standby.
+PostgreSQL treats a WAL receiver as a synchronous standby if its name matches that setting and it reports a flush
+position. The archiver must not become a synchronous standby by accident.
 
 Source: https://www.postgresql.org/docs/18/runtime-config-replication.html#GUC-SYNCHRONOUS-STANDBY-NAMES
 """

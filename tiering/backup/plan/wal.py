@@ -1,7 +1,7 @@
 """Plan a point-in-time recovery of PostgreSQL: select the backup and the WAL, or explain why a target is unreachable.
 
-LSNs are integers here, and ranges are half-open: `[begins, ends)`. A *path* is a timeline with its ancestors, each with
-the LSN range in which it was current.
+LSNs are integers here, and ranges are half-open: `[begins, ends)`. A *path* lists a timeline and its ancestor
+timelines, and gives the LSN range during which each of them was current.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Find the PostgreSQL clusters archived under one source name, and choose which cluster to restore."""
+"""Find the PostgreSQL clusters that were backed up under the same server name, and choose which cluster to restore."""
 
 from __future__ import annotations
 

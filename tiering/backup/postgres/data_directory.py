@@ -1,8 +1,9 @@
-"""Put a restored data directory in its place, and give it to the user that runs PostgreSQL.
+"""Move a restored PostgreSQL data directory into place, and make the user that runs PostgreSQL its owner.
 
-An ordinary directory is replaced by two renames (`backup/directories.py`). A volume cannot be renamed, so its entries
-are exchanged instead. The restore and the previous contents are then folders in it whose names begin with `pgsql_tmp`:
-base backups omit those, and the server does not clean them up at the top of its directory.
+An ordinary directory is replaced by two renames (`backup/directories.py`). A mounted volume cannot be renamed, so the
+entries inside it are exchanged instead. In that case, the restored files and the previous contents are kept in
+subdirectories of the volume whose names begin with `pgsql_tmp`. Base backups omit directories with that prefix, and
+PostgreSQL does not delete them at the top level of its data directory.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Find the settings of a restored PostgreSQL server that depend on the machine, such as paths and libraries.
 
-Temporary test servers override these settings. A restored primary keeps them all, because it may run in another
-container, and must not start without its TLS. A side copy, which runs beside production, overrides only the settings
-that would stop it from starting here. Commands are never shown, because they may contain passwords.
+A temporary test server overrides these settings. A server that is restored as the primary keeps them all, because it
+may run in another container, and must not start without its TLS configuration. A copy that is restored to run beside
+production overrides only the settings that would stop it from starting on this machine. Settings that hold shell
+commands are never displayed, because they may contain passwords.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Compressed, encrypted, write-once objects in the backup bucket. Start with `encrypted.py`."""
+"""The storage layer of backups: compressed, encrypted, write-once objects in a bucket. Start with `encrypted.py`."""

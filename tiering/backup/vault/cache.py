@@ -1,4 +1,4 @@
-"""A bounded cache of encrypted objects, for a check that reads some of them more than once."""
+"""A size-limited cache of encrypted backup objects, so that verifying a backup need not download an object twice."""
 
 from __future__ import annotations
 

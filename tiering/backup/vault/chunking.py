@@ -1,9 +1,9 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Content-defined chunking: an insertion or deletion moves only one or two chunk boundaries.
+"""Split backup data into chunks at boundaries that depend on its content, so that backups can share chunks.
 
-A rolling hash covers the last 64 bytes, and a boundary is placed where its top bits are zero. Equal ranges of two
-streams therefore yield equal chunks at any offset. The hash table is derived from a secret, because chunk lengths would
-otherwise identify known files.
+An insertion or deletion moves only one or two chunk boundaries. A rolling hash covers the last 64 bytes, and a boundary
+is placed where its top bits are zero. Equal ranges of two streams therefore yield equal chunks at any offset. The
+rolling hash's lookup table is derived from a secret, because chunk lengths would otherwise identify known files.
 
 Source: gear hashing, as in W. Xia et al., "FastCDC" (2016).
 """

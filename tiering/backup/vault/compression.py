@@ -1,8 +1,9 @@
 """Compress blocks of backup data with zstd, or with snappy followed by zstd, whichever gives less output.
 
-In pages whose rows or index entries differ in little more than a counter, snappy's output repeats, and zstd compresses
-those repeats. An index on a sequence shrinks to a seventh of its size under zstd alone, in half the time. Text and
-prices come out larger and take longer, so the method is chosen from a sample of each frame.
+Using both helps with database pages whose rows or index entries differ in little more than a counter. For such pages,
+snappy's output is repetitive, and zstd compresses the repeats. An index on a sequence, for example, comes out seven
+times smaller than with zstd alone, in half the time. Text and prices come out larger and take longer, so the method is
+chosen from a sample of each block.
 """
 
 from __future__ import annotations

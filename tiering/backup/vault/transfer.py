@@ -1,7 +1,8 @@
 """Retry object store requests during an outage, and limit the bandwidth of backups and restores.
 
-Each request is repeated alone, so an outage costs only the parts that were in flight. A store that has not answered yet
-is not waited for: no work would be lost, and its address may be wrong.
+Each request is retried individually, so after an outage only the parts that were in flight are transferred again. If
+the object store has never answered, its requests are not retried, because no work would be lost and the configured
+address may be wrong.
 """
 
 from __future__ import annotations

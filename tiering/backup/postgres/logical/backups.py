@@ -1,4 +1,7 @@
-"""Logical PostgreSQL backups: each is one snapshot, and is restored into empty databases of a running server."""
+"""Back up and restore PostgreSQL with pg_dump (logical backups).
+
+Each backup is a snapshot of one moment, and is restored into empty databases on a running server.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Take a logical backup by streaming pg_dump's output for each configured database to the backup repository.
 
-backups/postgresql/<source>/<backup id>/manifest          a `DumpedDatabase` for each, the hot one first
-backups/postgresql/<source>/<backup id>/dump-<n>.<part>   its archive, in pg_dump's custom format
+backups/postgresql/<source>/<backup id>/manifest          a `DumpedDatabase` per database, hot tier first
+backups/postgresql/<source>/<backup id>/dump-<n>.<part>   one database's dump, in pg_dump's custom format
 """
 
 from __future__ import annotations

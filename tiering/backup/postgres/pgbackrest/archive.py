@@ -1,4 +1,4 @@
-"""Read the WAL archive of a pgBackRest repository as a `LogArchive`."""
+"""Read the WAL in a pgBackRest repository through `LogArchive`, the interface that Tiering's restore code uses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Record pgBackRest's backups in Tiering's catalogue, for test restores, the daily cleanup and the monitor."""
+"""Add the backups that pgBackRest has taken to Tiering's own list of backups (the catalogue).
+
+Test restores, the daily cleanup and the monitor find backups through that list.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The WAL archive. `stream.py` writes it, and `archive.py` reads it."""
+"""Archive PostgreSQL's WAL in the backup repository. `stream.py` writes the archive, and `archive.py` reads it."""

@@ -1,8 +1,8 @@
-"""Serve archived WAL files to `restore_command`, and distinguish a missing file from a failure.
+"""Fetch archived WAL files for PostgreSQL's `restore_command`, and distinguish a missing file from a failure.
 
-PostgreSQL takes two consecutive exit codes from 1 to 125 as the end of the WAL, and promotes. The command therefore
-exits with 1 only if the bucket was reachable and has no later WAL. Any other failure aborts recovery, which can then be
-restarted.
+If the command exits with a code from 1 to 125 twice in a row, PostgreSQL assumes that the WAL has ended, and promotes
+the server. The command therefore exits with 1 only if the bucket was reachable and has no later WAL. Any other failure
+aborts recovery, which can then be restarted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Advance or drop the archiver's replication slot on the standbys in a multi-host connection URL.
+"""Advance or drop the WAL archiver's replication slot on the standby servers of a multi-host connection URL.
 
-A former primary keeps its slots when it becomes a standby.
+A former primary keeps its slots when it becomes a standby, and an unused slot would retain WAL indefinitely.
 """
 
 from __future__ import annotations

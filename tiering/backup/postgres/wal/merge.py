@@ -1,7 +1,8 @@
 """Merge the small objects of each archived WAL segment into one, so that a restore needs few requests.
 
-A merged object is read back before its inputs are deleted. A crash in between, or Object Lock, leaves superseded
-objects, which readers skip. Only a pass over the whole archive tries to delete those.
+A merged object is read back before its inputs are deleted. The inputs can remain after a crash between these two steps,
+or because S3 Object Lock protects them. Readers skip such leftovers. Only a merge pass over the whole archive tries
+again to delete them.
 """
 
 from __future__ import annotations

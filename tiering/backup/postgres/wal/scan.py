@@ -1,7 +1,7 @@
 """Search the archived WAL for a recovery target: the last record to replay, and the commits on either side of it.
 
-Segments are fetched on demand into a private directory. They are all named after one timeline there, so that pg_waldump
-reads across timeline switches.
+Segments are fetched on demand into a private directory. In that directory, all segments get file names with the same
+timeline number, so that pg_waldump can read across timeline switches.
 """
 
 from __future__ import annotations

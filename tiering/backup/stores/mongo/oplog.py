@@ -1,8 +1,8 @@
 """Tail a server's oplog: every majority-committed entry since a position, as raw BSON, in order.
 
-One tailable cursor is enough. Writes commit out of timestamp order, but a forward oplog cursor never reads past an
-entry that is still uncommitted (mongodb/mongo, src/mongo/db/storage/README.md, "Oplog Visibility"), and a cursor that
-the oplog's truncation overtakes fails instead of skipping entries.
+A single tailable cursor never misses an entry. Writes commit out of timestamp order, but a forward oplog cursor never
+reads past an entry that is still uncommitted (mongodb/mongo, src/mongo/db/storage/README.md, "Oplog Visibility"). If
+MongoDB truncates entries that the cursor has not read yet, the cursor fails instead of skipping them.
 """
 
 from __future__ import annotations

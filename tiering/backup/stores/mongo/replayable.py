@@ -1,4 +1,7 @@
-"""Decide from an oplog entry alone whether replay can apply it. Archiver, backups and restores share this check."""
+"""Decide whether a restore would be able to replay a MongoDB oplog entry, by looking only at the entry.
+
+The oplog archiver, backups and restores all use this check.
+"""
 
 from __future__ import annotations
 

@@ -4,8 +4,9 @@
     SWAPPING   the old ones become `tiering_restore.<token>.old.<n>`, and the new ones get their names
     COMMITTED  the old ones are dropped
 
-The journal is on the server, and each step of the swap is recorded before it is taken. So any process can end an
-interrupted restore: before COMMITTED by undoing the steps, and afterwards by dropping the old collections.
+A journal on the MongoDB server records the current phase, and records each step of the swap before it is taken. Any
+process can therefore clean up after an interrupted restore. Before COMMITTED, it undoes the steps. After COMMITTED, it
+drops the old collections.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""PostgreSQL's replication protocol, backup formats and programs."""
+"""Low-level code for PostgreSQL backups: the replication protocol, backup file formats and command-line programs."""

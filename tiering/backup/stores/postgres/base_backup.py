@@ -1,21 +1,22 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
 """A client for the replication command BASE_BACKUP, which yields a data directory's tar stream and its manifest.
 
-pg_basebackup is not used because its pipe alone costs a sixth of a backup's time. Its other features apply only to
-backups into directories.
+The program pg_basebackup is not used, because piping its output alone costs a sixth of a backup's time. The program's
+other features help only when a backup is written to a directory.
 
 Source: https://www.postgresql.org/docs/18/protocol-replication.html#PROTOCOL-REPLICATION-BASE-BACKUP
 
 A backup is hashed, compressed, encrypted and uploaded while the server sends it. Tiering sends `BASE_BACKUP` itself, so
-only a restore needs PostgreSQL's programs. Each frame gets zstd, or snappy and then zstd, whichever is smaller on a
-sample. That stores a pgbench database in 13 MB instead of 46.
+only a restore needs PostgreSQL's programs. Each block is compressed with zstd, or with snappy and then zstd, whichever
+works better on a sample. That stores a pgbench database in 13 MB instead of 46.
 
 Rejected alternatives:
 
 - LZ4: it is fast, but stores 2.5 times as many bytes.
 - A different zstd level: the time depends on the number of matches, not on the level.
 - Server-side compression: it would use the trading database's CPU.
-- SHA-256 in the manifest: it limits a backup to one core's hash rate, and the vault already authenticates each byte.
+- SHA-256 in the manifest: it limits a backup to one core's hash rate, and the backup's encryption already authenticates
+  each byte.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Hold the snapshot that pg_dump reads, and describe the database as of that snapshot.
+"""Open the transaction snapshot that pg_dump will use, and describe the database as of that snapshot.
 
-pg_dump takes its snapshot before its locks, so a table that a move renames, attaches or truncates in between would be
-dumped wrongly. Here the tables are locked first, and pg_dump imports the snapshot.
+On its own, pg_dump takes its snapshot before it locks the tables. If Tiering renamed, attached or truncated a table
+between those two steps while moving data, the table would be dumped wrongly. This module therefore locks the tables
+first, and pg_dump imports the snapshot.
 
 Source: https://www.postgresql.org/docs/18/mvcc-caveats.html
 """

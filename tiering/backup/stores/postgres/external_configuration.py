@@ -1,6 +1,7 @@
 """Read the configuration that a base backup lacks: files outside the data directory, and the server's command line.
 
-pg_hba.conf is read as text. Its view would lose the quotes of names and some options, and so change who may log in.
+pg_hba.conf is read as text rather than through the view `pg_hba_file_rules`. The view loses some options and the quotes
+around names, which would change who may log in.
 
 Source: https://www.postgresql.org/docs/18/auth-pg-hba-conf.html
 """

@@ -1,8 +1,8 @@
 """Check a restored PostgreSQL server: read every table, verify every B-tree, and count Tiering's own rows.
 
-Indexes are checked with amcheck. Some packaged servers lack it; there, an ordered index scan must return as many rows
-as a sequential scan, in the right order. What needs a library or locale that this machine lacks is no damage: it is
-listed as unchecked.
+Indexes are checked with amcheck. If the server lacks that extension, an ordered index scan must return as many rows as
+a sequential scan, in the right order. A table or index that needs a library or locale that this machine lacks is listed
+as unchecked, not as damaged.
 
 The checks of a database run on one connection per core, and a large table is read in block ranges.
 """

@@ -3,8 +3,8 @@
 pg_verifybackup is not used: older versions reject newer manifests, some packaged builds crash, and it needs the whole
 backup on disk. Here each file is hashed while it is extracted.
 
-The checksum is CRC32C, PostgreSQL's default. It only has to detect accidents, because the vault authenticates every
-byte. Backups of releases before 0.5.0 have SHA-256.
+The checksum is CRC32C, PostgreSQL's default. It only has to detect accidents, because the backup's encryption already
+protects every byte against tampering. Backups of releases before 0.5.0 use SHA-256.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Run pgBackRest's commands `info`, `backup`, `restore`, `repo-ls` and `repo-get`. Only `backup` changes a repository.
 
-The program is found on PATH, and reads the owner's configuration and `PGBACKREST_*` variables itself.
+The program is found on PATH, and reads the user's configuration and `PGBACKREST_*` variables itself.
 """
 
 from __future__ import annotations

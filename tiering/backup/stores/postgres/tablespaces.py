@@ -4,8 +4,9 @@ Replaying such a record links the data directory to the original server's locati
 there. PostgreSQL has no setting that maps it. With an empty location, however, the record creates an in-place
 tablespace: a directory in pg_tblspc.
 
-A restore rewrites that record in its own copy of the WAL. `wal-fetch` cannot, because a standby mixes its segments with
-streamed ones, so it refuses a location that is in use.
+A restore therefore empties the location in its own copy of the WAL. The command `wal-fetch` cannot rewrite the record,
+because a standby mixes the fetched segments with streamed WAL. Instead, `wal-fetch` refuses a record whose location is
+in use.
 
 Rejected alternatives:
 

@@ -1,7 +1,8 @@
 """Receive WAL over a replication connection.
 
-The messages go through libpq instead of psycopg2's cursor, which answers a keepalive by reporting the server's own
-position as flushed. That would release commits and WAL that are not stored.
+This module calls libpq directly instead of using psycopg2's replication cursor. That cursor answers a keepalive by
+reporting the server's own position as flushed. The server would then acknowledge synchronous commits, and discard WAL,
+that the archiver has not stored yet.
 
 Source: https://www.postgresql.org/docs/18/protocol-replication.html#PROTOCOL-REPLICATION-START-REPLICATION
 """

@@ -1,9 +1,10 @@
 """Open a consistent set of the append-only files (AOF) of a Redis server on this machine.
 
-The server is not modified. Its manifest is read before and after the files are opened, and must not have changed. An
-open file stays readable when a rewrite deletes it, and each is read only up to its length at that time.
+The server is not modified. The AOF manifest, which lists the files, is read before and after the files are opened, and
+must not have changed. An open file stays readable when a rewrite deletes it, and each file is read only up to its
+length at that time.
 
-Redis has no checksums in these files, so their contents are protected only by the vault's.
+These files have no checksums of their own, so only the backup repository's integrity checks protect their contents.
 """
 
 from __future__ import annotations

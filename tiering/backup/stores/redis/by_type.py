@@ -1,4 +1,4 @@
-"""Copy values with type-specific commands, for a server that rejects the DUMP format of another version.
+"""Copy Redis values with type-specific commands, for a server that rejects another Redis version's DUMP format.
 
 This is slower than RESTORE and not atomic: a concurrent reader may see part of a large value.
 """

@@ -1,6 +1,6 @@
 """Read a Redis master's key count from INFO, to check that a backup is complete.
 
-The count in a snapshot's header is not independent of the snapshot.
+The key count in the RDB snapshot's own header is not used, because the check needs an independent source.
 """
 
 from __future__ import annotations
