@@ -1,5 +1,6 @@
-"""Cancel a move between storage tiers before it commits. The rows stay where they are, and the move is planned
-again.
+"""Cancel a move between storage tiers before it commits.
+
+The rows stay where they are, and the move is planned again later.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The objects that move, undo and temporarily cache the documents of MongoDB datasets. kinds.py imports them lazily."""
+"""Provide the objects that move MongoDB documents between tiers, undo those moves, and make temporary read copies.
+
+kinds.py imports this module only when it handles a MongoDB dataset.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Collect what `tiering plan` and `tiering explain` report. Read-only."""
+"""Collect the information that `tiering plan` and `tiering explain` show about which data moves when, and why.
+
+This module changes nothing.
+"""
 
 from __future__ import annotations
 

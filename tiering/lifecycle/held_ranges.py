@@ -1,4 +1,4 @@
-"""Find the legal holds that protect a dataset. Every operation that destroys rows decides by these functions."""
+"""Find the legal holds that protect a dataset's rows. Every operation that destroys rows uses these functions."""
 
 from __future__ import annotations
 

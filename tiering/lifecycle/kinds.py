@@ -1,4 +1,4 @@
-"""`DatasetKind`, which holds everything that moves, undo and cleanup do differently for tables, documents and files.
+"""Define `DatasetKind`, which selects the code that moves, undoes and cleans up tables, documents or files.
 
 The implementations are imported inside the methods. A run with nothing to do therefore does not load Arrow, and a run
 that only handles tables does not load the MongoDB driver.

@@ -1,6 +1,8 @@
-"""Allow a migration to drop an enum, which PostgreSQL refuses while Tiering's tables and views use the type.
+"""Let an application's migration drop a PostgreSQL enum type that Tiering's own tables and views also use.
 
-Each database changes in one transaction, so both functions can be killed and repeated.
+PostgreSQL refuses to drop a type that is in use. This module implements `tiering enum-migration begin` and `end`, which
+are run before and after the migration. Each command changes a database in a single transaction, so it can safely be
+killed and repeated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`MoveContext`, which every step of a move receives, and helpers for computing and comparing checksums."""
+"""Define `MoveContext`, the object that each step of a move between tiers receives, and helpers for checksums."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The retry policies for work that collides with other work. Call one as `policy(function, *arguments)`.
+"""Retry policies for operations that can fail because they collide with concurrent work.
 
-Each backs off exponentially, and raises the last error when it gives up.
+Call a policy as `policy(function, *arguments)`. Each policy backs off exponentially, and raises the last error when it
+gives up.
 """
 
 from __future__ import annotations

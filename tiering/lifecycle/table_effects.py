@@ -1,5 +1,6 @@
-"""The objects that move, undo and temporarily reload the rows of PostgreSQL tables. kinds.py imports this module
-lazily.
+"""Provide the objects that move PostgreSQL rows between tiers, undo those moves, and make temporary read copies.
+
+kinds.py imports this module only when it handles a PostgreSQL dataset.
 """
 
 from __future__ import annotations

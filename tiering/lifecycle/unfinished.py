@@ -1,6 +1,4 @@
-"""Find operations, such as deletes, that were interrupted halfway, so that queries and status reports can warn of
-them.
-"""
+"""Find operations, such as deletes, that were interrupted, so that queries and status reports can warn about them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Decide how Great Expectations can evaluate an expectation: in PostgreSQL, or with pandas in batches or all at
-once.
+"""Decide how Great Expectations can evaluate a data quality rule.
+
+The choices are SQL in PostgreSQL, pandas on one batch of rows at a time, or pandas on all rows at once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Import Great Expectations when a suite first needs it, and run its Checkpoints."""
+"""Run data quality checks with the Great Expectations library, which is imported only when it is first needed."""
 
 from __future__ import annotations
 

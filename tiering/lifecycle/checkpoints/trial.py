@@ -1,5 +1,6 @@
-"""Find mistakes in a data quality suite that would make all rows fail, so that the suite is rejected before any
-move.
+"""Find mistakes in a set of data quality rules (a suite) that would make all rows fail.
+
+Such a suite is rejected before any data is moved.
 """
 
 from __future__ import annotations

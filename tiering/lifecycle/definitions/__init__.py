@@ -9,8 +9,8 @@ data depends on it.
 - `pin.py` saves a definition, or applies a harmless edit.
 - `evidence.py` infers the definition if an older release did not save it.
 
-Tables and columns are compared by identifiers that survive a rename, or by name in a restored dump. A time zone or
-parent that was edited before 0.4.0 cannot be detected, and is saved as it is.
+Tables and columns are compared by identifiers that survive a rename, or by name in a restored dump. If a dataset's time
+zone or parent table was edited before release 0.4.0, that edit cannot be detected, and the current value is saved.
 
 Rejected alternatives:
 

@@ -5,8 +5,9 @@ therefore copied while the source stays writable, and the copy becomes valid whe
 Afterwards, retire.py removes each document from the source. If the application has changed or deleted the document
 meanwhile, retire.py removes it from the copy instead.
 
-Queries return each `_id` once, and prefer hot to warm and warm to cold. They only read the warm collection for time
-ranges that have been moved. For a range on S3, it contains the documents that changed during the export.
+Queries return each `_id` once, and prefer hot to warm and warm to cold. Queries read the warm collection only for time
+ranges that have been moved. If a time range is already on S3, the warm collection holds just the documents that changed
+while the range was being exported.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Move MongoDB documents from the hot collection directly to a Parquet file on S3, if the policy has no warm tier.
 
-This avoids inserting and deleting each document once more on every replica. The move is recorded as HOT_TO_WARM with an
-S3 target (`MoveKind.HOT_TO_COLD`), so all rules for leaving the hot tier apply to it. As with any export to S3, an undo
-puts the documents into the warm collection.
+Skipping the warm collection saves an insert and a delete of each document on every replica. The move is recorded as
+HOT_TO_WARM with an S3 target (`MoveKind.HOT_TO_COLD`), so all rules for leaving the hot tier apply to it. As with any
+export to S3, an undo puts the documents into the warm collection.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
 """Prevent changes to a dataset's `time_format` that would make moved MongoDB documents impossible to find.
 
-Warm documents and trash are found by their time, so another format would hide them, or put them into other units. A
-move therefore records the format before it copies a document whose time is not a BSON date, and a policy that no longer
-includes that format is refused. A format or zone can always be declared for the first time: the documents whose times
-become readable are still hot, and are moved like late documents.
+`time_format` says how a document stores its time. Warm documents, and the old copies kept for undo, are looked up by
+time. A different format would hide them, or assign them to the wrong time ranges. A move therefore records the format
+before it copies a document whose time is not a BSON date. A policy that no longer includes a recorded format is
+refused.
+
+Declaring a format or time zone for the first time is always allowed. The documents whose times then become readable are
+still in the hot tier, and are moved like any document that arrives after its time range was moved.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The MongoDB collections ("trash") that keep old copies of documents for undo, until the cleanup job drops them.
 
-- `trash_<dataset>_<move>` holds the older versions that one move replaced, or the late documents that it expired.
+- `trash_<dataset>_<move>` holds the older versions that one move replaced, or the documents that it expired because
+  they arrived in an already expired time range.
 - `trash_<dataset>_<move>_hot` and `…_warm` hold the documents that moves removed from those tiers. Up to 256
   consecutive moves share one collection, so that moving thousands of time ranges does not create thousands of
   collections.

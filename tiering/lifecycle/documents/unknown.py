@@ -1,4 +1,7 @@
-"""Find mismatches between MongoDB and Tiering's metadata for `tiering fsck`. Restoring either one can cause them."""
+"""Find mismatches between MongoDB's contents and Tiering's metadata, for `tiering fsck`.
+
+Such mismatches can arise when MongoDB or the metadata database is restored from a backup.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,15 @@
 """Run the data quality checks on MongoDB documents while a move copies them.
 
 Documents cannot be made read-only, so they could change between a separate check and the copy. Each batch is therefore
-checked and copied in the same pass, and a copy that fails the checks never becomes visible. Exports of tables do the
-same to save a read, if Arrow can evaluate the checks exactly as PostgreSQL would.
+checked and copied in the same pass, and a copy that fails the checks never becomes visible. When a PostgreSQL table is
+exported, its rows are checked in the same way to save a read, provided that Arrow can evaluate the checks exactly as
+PostgreSQL would.
 
 A value that does not have its field's declared type counts as missing, and causes a warning. If a field has only such
 values, the checks on that field fail.
 
-A merge is checked before it writes, because it overwrites live data. A copy that is repeated after passing the checks
-is not checked again.
+A merge of new documents into an already moved time range is checked before it writes, because it overwrites live data.
+A copy that is repeated after passing the checks is not checked again.
 
 Rejected alternatives:
 

@@ -1,5 +1,6 @@
-"""Move one time range of MongoDB documents from the warm tier to S3, as a Parquet file with typed columns and raw
-BSON.
+"""Move one time range of MongoDB documents from the warm tier to a Parquet file on S3.
+
+The file has typed columns, and also stores each document as raw BSON.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Integrity checks: detecting restores, changes to the audit trail and damaged files, and storing data quality
-results.
+"""Integrity checks that detect restored databases, changes to the audit trail, and damaged files.
+
+This package also stores the results of data quality checks.
 """
 
 from lazy_loader import attach_stub

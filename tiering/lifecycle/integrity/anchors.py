@@ -1,8 +1,9 @@
 """Save hashes of the audit trail ("anchors") on S3 and check them, so that tampering with the trail can be detected.
 
-Restoring the metadata database also makes these hashes mismatch. To tell a restore from tampering, each anchor refers
-to a restore detection marker that was created after the hashed audit record. A database that has the marker must also
-have the record, so a restore only explains a mismatch if the marker is missing too.
+The hashes also stop matching when the metadata database is restored from a backup. To tell a restore from tampering,
+each anchor names a numbered marker (marks.py) that Tiering wrote to the database after the hashed audit record. If the
+database still has that marker, it must also have the record, so a mismatch means tampering. A restore explains the
+mismatch only if the marker is missing too.
 """
 
 from __future__ import annotations

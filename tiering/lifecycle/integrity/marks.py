@@ -1,4 +1,6 @@
-"""Detect that a database or bucket was restored or failed over, and block moves and deletions until it is reconciled.
+"""Detect that a database or bucket was restored or failed over, and block moves and deletes until it is checked.
+
+`tiering reconcile` does that check, and makes the systems consistent again.
 
 Around each change that spans several systems, Tiering creates a numbered marker (a *high-water mark*). It commits the
 marker in its metadata database, writes it to the other databases and buckets, and then records that they have it. A

@@ -1,6 +1,4 @@
-"""Convert and checksum the Arrow batches read from a Parquet file, which holds either table rows or MongoDB
-documents.
-"""
+"""Convert and checksum Arrow batches from a Parquet file, which holds either table rows or MongoDB documents."""
 
 from __future__ import annotations
 

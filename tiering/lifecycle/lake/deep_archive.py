@@ -1,8 +1,8 @@
-"""Request and poll restores of objects in deep archive.
+"""Request that S3 restore objects from Deep Archive, and check whether they have become readable.
 
 A restore takes hours, so nothing here waits: each call polls once, and a schedule repeats it. Requests are recorded in
-`tiering.object`, so any run can continue them. A restore is extended only when it is requested again. To copy rows
-back into a tier, see rehydrate.py.
+`tiering.object`, so any run can continue them. A restored copy stays readable for a limited time, which is extended
+only when the restore is requested again. To copy rows back into a tier, see rehydrate.py.
 """
 
 from __future__ import annotations

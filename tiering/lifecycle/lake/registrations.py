@@ -1,6 +1,6 @@
 """Register Tiering's Iceberg tables in external Iceberg catalogs, and keep those catalogs up to date.
 
-Catalogs are refreshed after each change, and before each sweep deletes files.
+The catalogs are refreshed after each change to a table, and before the cleanup job deletes files.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Write a changed version of a Parquet file without loading it into a database, for merges, deletes and erasures.
+"""Write a changed version of a Parquet file on S3, without loading its rows into a database.
 
-Conversions use this too. The old file is streamed through Arrow into the new one. Because checksums are sums over rows,
-the new file's checksum is known in advance: the old checksum, minus the removed rows, plus the added rows. The new file
-can therefore be verified without a database.
+Merges of new rows, deletes, erasures and `tiering convert` use this module. The old file is streamed through Arrow into
+the new one. Because checksums are sums over rows, the new file's checksum is known in advance: the old checksum, minus
+the removed rows, plus the added rows. The new file can therefore be verified without a database.
 """
 
 from __future__ import annotations

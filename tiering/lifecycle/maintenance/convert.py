@@ -1,11 +1,12 @@
-"""`tiering convert`: apply a migration's value changes to the moved rows, using the user's SQL expressions.
+"""Implement `tiering convert`, which repeats an application's data migration on the rows in the warm and cold tiers.
 
-PostgreSQL's catalog does not show what a `USING` clause or a bulk UPDATE did, so schema/value_changes.py detects such
-migrations from hashes of sample rows. It deliberately misses some changes, so that ordinary updates do not stop moves.
+The user supplies the SQL expressions, because PostgreSQL's catalog does not show what a `USING` clause or a bulk UPDATE
+did. schema/value_changes.py detects such migrations from hashes of sample rows. It deliberately misses some changes, so
+that ordinary updates do not stop moves.
 
-No rows are moved while a change is unresolved. One expression therefore fits all moved rows, and queries need no
-conversion code. The conversion is recorded first, and then each moved time range is rebuilt exactly once. A column
-whose type cannot be widened gets a new Iceberg field ID, because Iceberg cannot change its type.
+Once a migration is detected, no rows are moved until it is resolved. All moved rows therefore need the same expression,
+and queries need no conversion code. The conversion is recorded first, and then each moved time range is rebuilt exactly
+once. A column whose type cannot be widened gets a new Iceberg field ID, because Iceberg cannot change its type.
 
 Rejected alternatives:
 

@@ -1,5 +1,6 @@
-"""Pure functions that decide what to move, expire or undo. They use no I/O, clock or randomness. Start with
-moves.py.
+"""Pure functions that decide which data to move, expire or restore by an undo.
+
+They use no I/O, clock or randomness. Start reading at moves.py.
 """
 
 from lazy_loader import attach_stub

@@ -1,6 +1,4 @@
-"""Compare a dataset's saved table, key and time settings with the policy file, and build the errors for harmful
-edits.
-"""
+"""Compare a dataset's saved table, key and time settings with the policy file, and build errors for harmful edits."""
 
 from __future__ import annotations
 

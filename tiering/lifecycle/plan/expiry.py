@@ -1,4 +1,4 @@
-"""Decide whether an expiry is unusual, and so might be a mistake.
+"""Decide whether an expiry (the removal of rows past their retention period) is unusual, and so might be a mistake.
 
 An expiry is unusual if it follows a shortened retention, removes too large a share of its dataset, or removes rows that
 were already past their retention when they arrived.

@@ -1,4 +1,4 @@
-"""The findings of `tiering fsck` and their remedies."""
+"""Define the problems that the consistency check `tiering fsck` can report, and the advice for fixing each."""
 
 from __future__ import annotations
 

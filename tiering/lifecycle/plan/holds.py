@@ -1,5 +1,6 @@
-"""Decide which data is under legal hold. A time range is held if it overlaps a held period, even if range lengths
-change.
+"""Decide which time ranges of a dataset are under legal hold.
+
+A time range is held if it overlaps a held period. This stays correct if the policy changes the length of the ranges.
 """
 
 from __future__ import annotations

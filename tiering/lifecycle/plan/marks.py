@@ -1,6 +1,4 @@
-"""Detect that a database or bucket was restored, by comparing the numbered markers that Tiering writes to each of
-them.
-"""
+"""Detect that a database or bucket was restored, by comparing the numbered markers that Tiering writes to each."""
 
 from __future__ import annotations
 

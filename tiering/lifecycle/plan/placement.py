@@ -4,11 +4,13 @@ The read rate is called *heat*, and a decision to shift a move is called a *pin*
 
 Each of the three factors contributes +1, 0 or -1 times its weight, and the weights total 100 (see
 docs/optional/placement.md). A total of at least `PROMOTE_SCORE` delays a move, and a total of at most `DEMOTE_SCORE`
-advances it, by `shift_max * total / 100` of its age. An age never changes by more than the fraction `shift_max`,
-retention is never shifted, and the moves stay in order. These limits are evaluated on each time range's own dates.
+brings it forward. The age at which the move is due changes by the fraction `shift_max * total / 100`, and so never by
+more than `shift_max`. The retention period is never shifted, and the moves stay in order. These limits are evaluated on
+each time range's own dates.
 
-Two mechanisms prevent flapping. The read rates for becoming and for ceasing to be hot or cold differ by the factor
-`HYSTERESIS`, and each decision stays in force for at least the policy's `residency`.
+Two mechanisms prevent flapping. The read rate at which data starts to count as frequently or rarely read differs from
+the rate at which it stops, by the factor `HYSTERESIS`. Also, each decision stays in force for at least the policy's
+`residency`.
 """
 
 from __future__ import annotations

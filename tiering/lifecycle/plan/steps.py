@@ -1,4 +1,4 @@
-"""The steps of a move between tiers, and the grouping of small moves so that they run each step together."""
+"""Define the steps of a move between tiers, and group small moves so that each step handles several at once."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Find the time ranges in a large table without a B-tree index on its time column, without a scan for every plan.
+"""Find which time ranges have rows in a large table that has no B-tree index on its time column.
 
-Recent ranges are estimated from PostgreSQL's statistics. Old ranges come from the last *search*, a scan whose exact
-counts are saved. A run searches again when the statistics show a due range that the last search did not find.
-Statistics miss single rows, so a changed table is also searched as often as READ_SHARE_PER_HOUR allows.
+The move planner needs this information, but cannot afford a table scan for every plan. Recent ranges are estimated from
+PostgreSQL's statistics. Old ranges come from the last *search*, a scan whose exact counts are saved. A run searches
+again when the statistics show a due range that the last search did not find. Statistics can overlook a few isolated
+rows, so a changed table is also searched as often as READ_SHARE_PER_HOUR allows.
 
 A BRIN index makes a search cheap, but cannot replace the saved counts. Its summaries never shrink, so a page keeps
 matching old times after its rows have been moved.

@@ -1,7 +1,8 @@
-"""Keep the rows of a suspicious expiry for two weeks, so that a person can notice a mistake and undo it.
+"""Keep expired rows for two weeks if their expiry looks like a mistake, so that a person can notice and undo it.
 
 plan/expiry.py decides which expiries are suspicious ("unusual"). The two weeks are measured by the database server's
-clock, so `--at` cannot shorten them. Only `accept_expiries` does.
+clock, so pretending a later time with the option `--at` cannot shorten them. Only an explicit confirmation
+(`accept_expiries`) ends the wait early.
 
 Such an expiry raises an alert instead of waiting for approval, because deleting on time is often a legal duty.
 """

@@ -1,5 +1,6 @@
-"""Put rows back from Tiering's holding table into the application's table, after a failed check or for `tiering
-untier`.
+"""Put rows back into the application's table from the holding table in which Tiering keeps them during a move.
+
+This is needed after a failed data quality check, and for `tiering untier`.
 """
 
 from __future__ import annotations

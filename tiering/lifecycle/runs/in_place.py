@@ -1,4 +1,7 @@
-"""Carry out the steps of a run as plain function calls in this process. The Prefect tasks wrap the same functions."""
+"""Carry out the steps of a run that moves data between tiers as plain function calls, without Prefect.
+
+The Prefect tasks wrap the same functions.
+"""
 
 from __future__ import annotations
 

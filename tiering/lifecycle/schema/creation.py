@@ -1,4 +1,7 @@
-"""Create the buckets, and the hot tables that have a SQL script. Only `tiering install` does this."""
+"""Create the S3 buckets, and create the hot tables for which a SQL script is provided, during `tiering install`.
+
+No other command creates them.
+"""
 
 from __future__ import annotations
 

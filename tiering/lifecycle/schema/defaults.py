@@ -4,8 +4,9 @@ Tiering records this value with the column. Warm tables get it as the column's d
 so whoever reads a file that lacks the column fills the value in.
 
 The value comes from `pg_attribute.attmissingval`, which is what the existing rows received. That is correct even for
-`now()` and after `SET DEFAULT`. If there is no such value, nothing is guessed. If a nullable column's default is
-dropped and its table is rewritten before any run sees the column, it appears to have had no default.
+`now()` and after `SET DEFAULT`. If there is no such value, nothing is guessed. One case cannot be detected: a nullable
+column is added, its default is dropped, and the table is rewritten, all before Tiering next looks at the table. The
+column then appears to have had no default.
 
 Rejected alternatives:
 

@@ -1,9 +1,9 @@
-"""Build the SQL with which the `live` views hide a moved row (alias `w`) when the hot table has a newer row with its
-key.
+"""Build the SQL that hides a moved row when the hot table has a newer row with the same key.
 
-This must work even if row-level security hides the newer row from the reader. A SECURITY DEFINER function therefore
-lists the keys, and PostgreSQL hashes them once per query. The function is in a schema on which the view's readers need
-no USAGE, so they cannot call it themselves.
+The SQL is part of the `live` views, which combine the storage tiers, and refers to the moved row by the alias `w`. The
+hiding must work even if row-level security hides the newer row from the reader. A SECURITY DEFINER function therefore
+lists the newer rows' keys, and PostgreSQL hashes them once per query. The function is in a schema on which the view's
+readers need no USAGE, so they cannot call it themselves.
 """
 
 from __future__ import annotations

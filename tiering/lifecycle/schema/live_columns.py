@@ -1,4 +1,7 @@
-"""The columns of the live views: their types and collations, and the check that the hot table still has them."""
+"""Determine the column types and collations of the `live` views, which show hot and moved rows together.
+
+This module also provides the check that the hot table still has those columns.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Apply the hot table's row-level security policies to the rows of every tier in the `live` views.
+"""Apply the hot table's row-level security policies to the `live` views, which show hot and moved rows together.
 
 A view reads with its owner's privileges, and PostgreSQL cannot apply a policy to compressed rows. Each view therefore
 contains a copy of the policies, and checks on every query that they still match the hot table's (decision 42).

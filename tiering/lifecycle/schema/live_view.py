@@ -3,12 +3,15 @@
 Each row appears once, even during a move, because a newly written row hides an older one with the same key. The
 function `_within(begin, end)` also skips compressed data that starts outside the period.
 
-With `cold_rows: error`, both include a *marker table*, which is empty and raises an error when it is scanned. It has a
-partition for each time range on S3, so partition pruning spares queries that do not reach those ranges (decision 42).
+The setting `cold_rows` decides what happens if a query reaches rows that are on S3.
 
-With `cold_rows: read`, the view reads the rows on S3 instead, and a *history view* returns the same rows under the
-table's name. The function keeps the marker table, because it runs as its caller, who cannot log in to the service that
-reads S3.
+With `cold_rows: error`, the view and the function include a *marker table*, an empty table that raises an error when it
+is scanned. The marker table has a partition for each time range on S3. Because of partition pruning, only queries that
+reach those ranges fail (decision 42).
+
+With `cold_rows: read`, the view reads the rows from S3 instead, and a *history view* returns the same rows under the
+table's name. The function still uses the marker table, because it runs with its caller's privileges, and the caller
+cannot log in to the service that reads S3.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""The three layouts that a hot table can have: partitioned by Tiering, partitioned by the application, or
-unpartitioned.
+"""Describe the three layouts of a hot table: partitioned by Tiering, partitioned by the application, or neither.
 
 Each layout defines the table's requirements, Tiering's helper tables for it, and the locks to take. tables/seal.py
 implements how rows are taken out of each layout.

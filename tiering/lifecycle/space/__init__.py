@@ -1,6 +1,8 @@
-"""Disk space: what moves will cost (estimate.py), may use (budget.py) and have saved (reclaim.py).
+"""Manage the disk space that moves between storage tiers need and free.
 
-plan/space.py has the arithmetic and the decisions, and kinds.py what differs between tables and collections.
+estimate.py predicts the space that moves need, budget.py keeps them within the limits, and reclaim.py reports and
+reclaims the freed space. kinds.py has the code that differs between PostgreSQL tables and MongoDB collections. The
+calculations and decisions are in plan/space.py.
 """
 
 from lazy_loader import attach_stub

@@ -1,5 +1,6 @@
-"""Read and write restore detection markers (high-water marks) on S3, in MongoDB and in a separate hot PostgreSQL
-database.
+"""Read and write the numbered markers (high-water marks) with which Tiering detects that a system was restored.
+
+This module handles the markers on S3, in MongoDB, and in a hot PostgreSQL database that is separate from the metadata.
 
 integrity/marks.py compares these markers with Tiering's metadata, to detect that one of those systems was restored.
 """

@@ -1,4 +1,4 @@
-"""Reserve, identify and drop the staging tables in which new copies are built.
+"""Reserve, identify and drop the PostgreSQL staging tables in which new copies of moved rows are built.
 
 Functions that take a connection join the caller's transaction.
 """

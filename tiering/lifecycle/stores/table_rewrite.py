@@ -1,4 +1,7 @@
-"""Free the space of a table's deleted rows: VACUUM makes it reusable; VACUUM FULL and pg_repack return it."""
+"""Free the disk space of a PostgreSQL table's deleted rows.
+
+VACUUM makes the space reusable within the table. VACUUM FULL and pg_repack return it to the file system.
+"""
 
 from __future__ import annotations
 

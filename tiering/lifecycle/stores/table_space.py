@@ -1,4 +1,7 @@
-"""Measure the disk space of PostgreSQL's tables and WAL. Read-only; a sample has a fixed number of pages."""
+"""Measure the disk space that PostgreSQL's tables and WAL use.
+
+The functions only read. When they sample a table, they read a fixed number of pages, whatever its size.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Clean up a dataset's files on S3: replaced Parquet files, old Iceberg snapshots, and objects that nothing refers
-to.
+"""Delete a dataset's obsolete files on S3, as part of the cleanup job.
+
+These are replaced Parquet files, old Iceberg snapshots, and objects that nothing refers to.
 """
 
 from __future__ import annotations

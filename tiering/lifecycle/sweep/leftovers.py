@@ -1,6 +1,4 @@
-"""The part of the cleanup job that removes unused staging tables, empty partitions, old read logs and expired
-sessions.
-"""
+"""Remove unused staging tables, empty partitions, old read logs and expired sessions, as part of the cleanup job."""
 
 from __future__ import annotations
 

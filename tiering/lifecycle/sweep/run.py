@@ -1,6 +1,4 @@
-"""Classes that all parts of the cleanup job (`tiering sweep`) share: the settings of one run and the result for one
-item.
-"""
+"""Classes that all parts of the cleanup job (`tiering sweep`) share: a run's settings, and the result for an item."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Check that a time range's current copy (the "successor") is intact before the cleanup job deletes an older copy.
 
-After a restore or failover, Tiering's metadata may refer to a copy that does not exist, so the older copy is the only
-one. The same is true if the current copy is damaged, so the Parquet file in the local region is read in full.
+After a restore or failover, Tiering's metadata may refer to a current copy that does not exist. The current copy may
+also be damaged. In both cases the older copy is the only good copy, and must be kept. To rule out damage, the current
+Parquet file in the local region is read in full.
 """
 
 from __future__ import annotations

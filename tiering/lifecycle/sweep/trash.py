@@ -1,5 +1,4 @@
-"""The part of the cleanup job that deletes old copies of moved data (the "trash") once they are no longer needed for
-undo.
+"""Delete the old copies of moved data (the "trash") that are no longer needed for undo, as part of the cleanup job.
 
 This module deletes tables, MongoDB documents and expired files. Parquet files are deleted in lake.py.
 """

@@ -1,9 +1,9 @@
-"""Move compressed TimescaleDB chunks from the application's hypertable directly to Parquet on S3, skipping the warm
-tier.
+"""Move compressed TimescaleDB chunks from the application's hypertable directly to Parquet files on S3.
 
-The first step copies the chunks to a compressed staging table. It records their checksum, and a stamp that changes when
-the chunks change. The Parquet file is written from that copy, so verifying the file covers both. The commit locks the
-hypertable, compares the stamp and drops the chunks. The staging table is then kept for undo.
+The warm tier is skipped. The first step copies the chunks to a compressed staging table. It records their checksum, and
+a stamp that changes when the chunks change. The Parquet file is written from that copy, so verifying the file also
+verifies the staging table. The commit locks the hypertable, compares the stamp and drops the chunks. The staging table
+is then kept for undo.
 
 Until the commit, the application reads and writes the chunks as usual. New rows stay behind for a later merge, and any
 other change cancels the move. The move is a `MoveKind.HOT_TO_COLD`, like a direct move of documents

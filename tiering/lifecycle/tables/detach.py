@@ -2,11 +2,12 @@
 
 The time range's partition is detached and renamed. Rows without a partition of their own leave the default partition in
 batches. Writers are blocked as briefly as possible: the step first takes `SHARE UPDATE EXCLUSIVE`, which makes
-autovacuum yield, and then tries the exclusive locks for 40 ms at a time. So no partition can be detached from a table
-that always has a longer transaction open.
+autovacuum yield, and then tries the exclusive locks for 40 ms at a time. As a result, a partition cannot be detached if
+the table is constantly in use by longer transactions.
 
-A policy with only `warm_to_cold` results in two ordinary moves, so undo and recovery need no special case. The Iceberg
-table is unpartitioned, because a local month spans two UTC months.
+If the policy specifies only `warm_to_cold`, the rows still make two ordinary moves, to warm and then to cold, so undo
+and recovery need no special case. The Iceberg table is unpartitioned, because a partition for one month in local time
+spans two UTC months.
 
 `DETACH PARTITION CONCURRENTLY` is not used, because it rules out a default partition, so writes to a moved time range
 would fail.

@@ -1,4 +1,4 @@
-"""Fill a staging table in short, throttled transactions. Queries cannot see the table until it is attached.
+"""Copy rows into a staging table in short, throttled transactions. Queries see the table only once it is attached.
 
 Each transaction writes one batch of rows (a "piece"). Between two batches, another process may take over the move, an
 erasure may rewrite the source and drop the staging table, or a migration may change the columns. So each transaction

@@ -1,8 +1,6 @@
 """Look up rows by key in the warm and cold tiers, so that a write can be compared with the rows already stored.
 
 One time range at a time is streamed through a temporary table in the hot database, so memory use stays constant.
-
-Units are streamed one at a time through a temporary table of the hot database, so memory does not grow with them.
 """
 
 from __future__ import annotations

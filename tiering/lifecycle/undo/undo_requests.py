@@ -1,5 +1,6 @@
-"""The functions behind `tiering undo`: list the moves that can be undone, warn if the policy would repeat them, undo
-them.
+"""List the moves between storage tiers that can be undone, and undo them, for `tiering undo`.
+
+This module also warns if the policy would make the same move again.
 """
 
 from __future__ import annotations

@@ -6,18 +6,18 @@ the cleanup job.
 
 The application may delete a row as soon as it returns, and the process may be killed, so a repeated run must not bring
 a row back twice. A table's rows are therefore loaded into a read-only holding table, and reach the application only
-after that transaction, through statements that delete what they insert. In MongoDB, each batch commits together with a
-journal entry.
+after that transaction, through statements that delete from the holding table exactly the rows that they insert into the
+application's table. In MongoDB, each batch commits together with a journal entry.
 
-Rows are written twice, in short transactions (lifecycle/tables/stage.py). A delete or an erasure does not wait for the
-load, but makes it start again. For a collection, a metadata transaction stays open while a time range loads. No
-scheduled run completes an interrupted untier, so it is reported until all of its time ranges have returned
-(lifecycle/unfinished.py).
+A table's rows are thus written twice, both times in short transactions (lifecycle/tables/stage.py). A delete or an
+erasure does not wait for the load, but makes it start again. For a collection, a metadata transaction stays open while
+a time range loads. No scheduled run completes an interrupted untier, so it is reported until all of its time ranges
+have returned (lifecycle/unfinished.py).
 
 Rejected alternatives:
 
-- One `INSERT … SELECT` per time range. Its foreign key checks lock the referenced rows until it ends, a migration
-  that waits for it blocks every writer, and it cannot wait for replicas.
+- One `INSERT … SELECT` per time range. Its foreign key checks lock the referenced rows until it ends, a migration that
+  waits for it blocks every writer, and it cannot wait for replicas.
 - `ON CONFLICT DO NOTHING` from the Parquet file, repeated after a crash. It brings back deleted rows, and drops a row
   whose key was reused, without an error.
 """

@@ -1,11 +1,12 @@
 """`tiering untier` for MongoDB: insert a time range's moved documents back into the hot collection, byte for byte.
 
-If the hot collection already has a document with the same `_id`, that version is kept, unless the two are in conflict.
-After a conflict, the whole time range stays moved: if the other documents returned while the moved copy remained, their
-updates would look like upserts too.
+If the hot collection already has a document with the same `_id`, that version is kept, unless the two versions
+conflict, meaning that keeping the hot version would lose data. After a conflict, no document of that time range is
+moved back. Otherwise the returned documents would exist both in the hot collection and in the moved copy, and updates
+to them would look like conflicts too.
 
-The application sees each batch at once, and may delete from it. A journal beside the collection therefore lists the
-documents that have returned, so that a repeated run leaves them out.
+The application sees each batch of returned documents immediately, and may delete some of them. A journal beside the
+collection therefore lists the documents that have returned, so that a repeated run leaves them out.
 
 A document that one of the application's indexes rejects is left behind ("withheld"), and the others return. The whole
 moved copy is then kept until a later run has no rejected documents.

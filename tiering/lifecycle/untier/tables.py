@@ -1,5 +1,6 @@
-"""`tiering untier` for PostgreSQL: load a time range into a holding table, verify it, and move the rows to the hot
-table.
+"""Move a time range of a PostgreSQL table back to the hot tier, for `tiering untier`.
+
+The rows are loaded into a holding table, verified, and then moved into the hot table.
 """
 
 from __future__ import annotations
