@@ -1,4 +1,4 @@
-"""Read `.env` for `settings.py`, and notice when it changes."""
+"""Read the environment variables in the `.env` file for Tiering's settings, and detect when the file changes."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The setup that every command and task starts with: load the policy file, connect to the databases and S3, pick
-datasets.
+"""The setup that every command and Prefect task starts with.
 
-Imports are inside the functions, so that `tiering --help` and a flow run's first log line need not wait for the
-settings and drivers to load.
+This package loads the policy file, connects to the databases and S3, and selects the datasets to work on. Imports are
+inside the functions, so that `tiering --help` and a flow run's first log line need not wait for the settings and
+drivers to load.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Find the SQL script that creates a dataset's hot table: the user's own script, or one that is bundled with
-Tiering.
-"""
+"""Find the SQL script that creates a dataset's hot table. The script is either the user's own or ships with Tiering."""
 
 from __future__ import annotations
 

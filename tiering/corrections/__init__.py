@@ -1,5 +1,4 @@
-"""Delete or update chosen rows in any storage tier, and undo such a change. This is `tiering delete` and `tiering
-update`.
+"""Delete or update chosen rows in any storage tier (`tiering delete`, `tiering update`), and undo such changes.
 
 Read api.py first, which runs a delete. It calls unit.py for each time range (a *unit*), and unit.py calls tables.py or
 documents.py.

@@ -1,9 +1,9 @@
 """The `delete` command: remove the rows that a condition selects from all storage tiers, one time range at a time.
 
-A query finds the keys once, and only rows with those keys are deleted. The application may change a row between the
-query and its deletion. To notice that, this module hashes the rows that are still writable, repeats the query for them,
-and deletes a row only while it still has that hash. Time ranges in which something changed are queried again in another
-round.
+A query finds the keys once, and only rows with those keys are deleted. The application may change a row between that
+query and the deletion, so that the row no longer matches. To detect this, the module hashes the selected rows that the
+application can still write to, and repeats the query for them. A row is deleted only if it still has the same hash.
+Time ranges in which a row changed are queried again in another round.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Find the keys of the rows that satisfy a SQL condition: by PostgreSQL for a table, and by DuckDB for documents."""
+"""Find the keys of the rows that match the SQL condition of a delete.
+
+PostgreSQL evaluates the condition for a table, and DuckDB evaluates it for MongoDB documents.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Undo `tiering delete` by inserting the saved rows into the hot tier again.
+"""Undo `tiering delete` by inserting the rows that the delete saved back into the hot tier.
 
-The next scheduled move takes them back to the tier where their time range is. A key that exists in any tier is left
-alone. Therefore no row that was written after the delete is lost, and an undo can be killed and repeated. Parent and
-child rows of a time range are restored together.
+The next scheduled move returns the rows to the tier that holds their time range. A row is skipped if its key already
+exists in any tier. Therefore no row that was written after the delete is lost, and an undo can be killed and repeated.
+Parent and child rows of a time range are restored together.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Delete or update the selected rows of one time range: first in its warm or cold copy, and then in the hot tier.
 
-A row can have an older version in the warm or cold copy, which its hot version hides. Changing the hot tier last means
-that no reader sees the older version come back. The old rows are saved for `tiering undo` before they are changed.
+A row can have an older version in the warm or cold copy, which is hidden by the row's version in the hot tier. Changing
+the hot tier last means that no reader sees the older version come back. The old rows are saved for `tiering undo`
+before they are changed.
 
 tiering/lifecycle/correction.py rewrites the warm or cold copy. api.py and updates/effects.py call this module.
 """

@@ -1,4 +1,4 @@
-"""Self-signed certificates with which the stack's servers authenticate each other."""
+"""Create the self-signed certificates with which Tiering's embedded servers authenticate each other."""
 
 from __future__ import annotations
 

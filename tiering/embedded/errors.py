@@ -1,4 +1,4 @@
-"""The errors of the embedded stack."""
+"""The exceptions raised while running Tiering's embedded PostgreSQL, Redis, MongoDB and S3 servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Open an existing embedded stack, and check it against the processes that the last `tiering up` started."""
+"""Open the saved state of the embedded servers, and check it against the processes that `tiering up` last started."""
 
 from __future__ import annotations
 

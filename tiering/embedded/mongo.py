@@ -1,4 +1,7 @@
-"""The stack's MongoDB: one `mongod`, run as a replica set so that it has an oplog, transactions and change streams."""
+"""Run Tiering's embedded MongoDB server.
+
+It is a single `mongod`, configured as a replica set so that it has an oplog, transactions and change streams.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Choose free TCP ports on loopback, and claim them until their servers listen.
+"""Choose free TCP ports on loopback for the embedded servers, and reserve each port until its server is listening.
 
-A claim is a UDP socket bound to the same port number. No server of the stack uses UDP, only one socket of any user
-can have the address, and the kernel releases it when the process exits. No data passes through it.
+A port is reserved (claimed) by binding a UDP socket to the same port number. This works as a lock: only one socket on
+the machine can have that address, and the kernel releases it when the process exits. None of the embedded servers uses
+UDP, and no data passes through the socket.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""Detect stalls by lack of progress instead of by timeouts.
+"""Detect that a process being waited for is stuck, by watching its progress instead of using a fixed timeout.
 
-The same work can take any time on a slow, busy or suspended machine. A wait therefore fails only if the processes
-neither use CPU nor change a progress marker for a while, or if they use far more CPU than the work up to the next
-marker can need.
-The caller checks the awaited condition, and whether the process is still alive.
+The same work can take any amount of time on a slow, busy or suspended machine. A wait therefore fails in only two
+cases. Either the processes have used no CPU and shown no other sign of progress for a while, or they have used far more
+CPU since the last sign of progress than the work could need.
+
+The caller must itself check whether the awaited condition is met, and whether the process is still alive.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The stack's Redis Cluster: a persistent LRU cache with three or more masters, each with one replica.
+"""Run Tiering's embedded Redis Cluster, a persistent LRU cache with three or more masters that have one replica each.
 
-Added masters have no slots until the package `scaling` assigns them some.
+A newly added master has no hash slots until the package `scaling` assigns some to it.
 """
 
 from __future__ import annotations

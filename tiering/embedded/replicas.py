@@ -1,4 +1,4 @@
-"""Read replicas of the stack's PostgreSQL, which can be added and removed while it runs.
+"""Run read replicas of the embedded PostgreSQL server. Replicas can be added and removed while the server runs.
 
 `Stack` starts and stops their processes, and the package `scaling` decides how many are needed.
 """

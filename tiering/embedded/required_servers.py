@@ -1,6 +1,4 @@
-"""Decide whether to start embedded MongoDB and Redis servers. Both are left out if the installation does not use
-them.
-"""
+"""Decide whether to start the embedded MongoDB and Redis servers. They are left out if they would not be used."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Install a restored PostgreSQL data directory in an embedded stack, and track an unfinished `tiering rebuild`."""
+"""Give a restored data directory to the embedded PostgreSQL server, and track an unfinished `tiering rebuild`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stack's S3 server: SeaweedFS, with all its components in one process."""
+"""Run Tiering's embedded S3 server, which is SeaweedFS with all its components in one process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The interface between `Stack` and the services that it runs."""
+"""The interface that each embedded server, such as PostgreSQL or Redis, implements so that `Stack` can run it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Save the ports, passwords, programs and processes of the embedded servers in stack.json, a file private to its
-owner.
+"""Save the ports, passwords, programs and processes of the embedded servers in the file stack.json.
+
+Only the file's owner can read it.
 """
 
 from __future__ import annotations

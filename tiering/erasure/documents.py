@@ -1,9 +1,11 @@
 """Erase a person's documents from MongoDB.
 
-This covers a dataset's hot and warm collections, the old copies kept for undo, and the copies made for reading.
+This covers a dataset's hot and warm collections, the old copies kept for undo, and temporary copies that were loaded
+from S3 for faster reading.
 
-An unfinished move is reset, so that it copies its documents again. If a committed move has not yet removed its source
-documents, that step is completed first, because the step reads the copy that the erasure destroys.
+An unfinished move between tiers is reset, so that it copies its documents again after the erasure. If a committed move
+has not yet removed its source documents, that step is completed first, because the step reads the copy that the erasure
+destroys.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 `tiering.tradingagents` is built on the core, but the core must also consult it: a deletion or a recovery could destroy
 the only copy of a document that the gateway has moved out of the application's MongoDB. interface.py declares the
-protocol, and loader.py finds its implementation by name. There is no default: without the implementation, the operation
-stops.
+protocol, and loader.py finds its implementation by name. If the implementation cannot be loaded, the deletion or
+recovery stops rather than continuing unchecked.
 
 Rejected alternatives:
 

@@ -1,4 +1,7 @@
-"""Load the implementation of `Platform`. Tiering's core obtains it only through this module."""
+"""Load Tiering's TradingAgents-CN integration, which implements the `Platform` interface.
+
+Tiering's core obtains the integration only through this module.
+"""
 
 from __future__ import annotations
 

@@ -4,8 +4,8 @@ The manual calls it the *lake service*. A *slice* is a foreign table for one tim
 foreign table without rows, through which the service learns a query's columns and conditions. The conditions that it
 understands are called *hints*.
 
-The querying transaction itself lists the files to read, so it sees a consistent snapshot. Hints only skip rows, and
-PostgreSQL still evaluates every condition.
+The user's own transaction in PostgreSQL lists the files to read and sends that list to the service, so the query sees a
+consistent snapshot. The service uses hints only to skip rows, and PostgreSQL still evaluates every condition.
 
 Start with plan/statements.py (every statement that the service accepts), session.py and slices.py. service.py runs the
 listener, and login.py authenticates clients.

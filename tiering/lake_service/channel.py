@@ -1,4 +1,7 @@
-"""Read and write protocol messages on a lake service client's socket, with size limits and deadlines."""
+"""Read and write PostgreSQL protocol messages on a client's socket, with size limits and deadlines.
+
+This is part of the lake service, the server through which PostgreSQL reads the Parquet files on S3.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Check a request before the lake service reads cold rows: its dataset, token, columns and files.
+"""Validate the dataset, token, columns and files in a request to read rows from S3.
 
-Every failed check is an error, because postgres_fdw does not pass warnings on.
+The request comes from postgres_fdw to the lake service, the server through which PostgreSQL reads the Parquet files on
+S3. Every failed check is reported as an error, because postgres_fdw does not pass warnings on to the user.
 """
 
 from __future__ import annotations

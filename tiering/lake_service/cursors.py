@@ -1,6 +1,6 @@
-"""Manage the cursors that postgres_fdw opens in one session.
+"""Manage the cursors that postgres_fdw opens in one session with the lake service, which reads Parquet files on S3.
 
-Only a limited number of sessions may read from S3 at once. A session must first acquire one of these reader slots.
+Only a limited number of sessions may read from S3 at once, so a session must acquire a reader slot before it reads.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Pool the lake service's DuckDB instances, because opening one takes longer than a lookup query.
+"""Pool the DuckDB instances with which the lake service reads Parquet files on S3 for PostgreSQL.
 
-An instance's file cache is emptied when it returns to the pool.
+Opening a new instance would take longer than a small query does. An instance's file cache is emptied when it returns to
+the pool.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Turn hints (simple conditions from the user's query) into filters that skip lake files and rows.
+"""Turn simple conditions from the user's query (hints) into filters that skip Parquet files and rows on S3.
 
 A hint is ignored unless DuckDB and PostgreSQL compare its values in the same way.
 """

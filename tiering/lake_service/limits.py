@@ -1,4 +1,7 @@
-"""The lake service's limits on memory, connections and waits, and the shared state that enforces them."""
+"""Define and enforce the limits on memory, connections and waiting time in the lake service.
+
+The lake service is the server through which PostgreSQL reads the Parquet files on S3.
+"""
 
 from __future__ import annotations
 

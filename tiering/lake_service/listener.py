@@ -1,4 +1,7 @@
-"""Accept TCP connections to the lake service, and serve each client in its own thread."""
+"""Accept TCP connections to the lake service, and serve each client in its own thread.
+
+The lake service is the server through which PostgreSQL reads the Parquet files on S3.
+"""
 
 from __future__ import annotations
 

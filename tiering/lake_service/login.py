@@ -1,4 +1,7 @@
-"""Handle the start of a lake service connection: TLS negotiation, then a SCRAM login or a cancel request."""
+"""Handle the start of a connection to the lake service: TLS negotiation, then a SCRAM login or a cancel request.
+
+The lake service is the server through which PostgreSQL reads the Parquet files on S3.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Run the lake service as one of Tiering's background services, listening once a dataset needs it."""
+"""Run the lake service, through which PostgreSQL reads the Parquet files on S3, as a background service.
+
+The service starts listening only once a dataset needs it.
+"""
 
 from __future__ import annotations
 

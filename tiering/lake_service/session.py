@@ -1,4 +1,7 @@
-"""Handle the PostgreSQL protocol messages of a client that has logged in to the lake service."""
+"""Handle the PostgreSQL protocol messages of a client that has logged in to the lake service.
+
+The lake service is the server through which PostgreSQL reads the Parquet files on S3.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Load or generate the lake service's TLS certificate.
+"""Load or generate the TLS certificate of the lake service, through which PostgreSQL reads Parquet files on S3.
 
 A self-signed certificate is enough, because SCRAM channel binding ties the login to it.
 """

@@ -1,4 +1,4 @@
-"""The command `convert`, which applies an application's migration to the rows that have moved."""
+"""The command `tiering convert`, which applies an application's schema migration to rows in the warm and cold tiers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The commands `run`, which moves data between tiers, and `release`, which lets quarantined data move again."""
+"""The commands `tiering run`, which moves data between tiers, and `tiering release`.
+
+`release` lets data move again after a failed data quality check has quarantined it.
+"""
 
 from __future__ import annotations
 

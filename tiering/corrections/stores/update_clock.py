@@ -3,9 +3,10 @@
 Such a literal would have a different value in each of the update's transactions. The functions run in the caller's
 transaction.
 
-Whether a literal does so depends on its type, which PostgreSQL takes from the context: 'today' is a date if it is
-assigned to a date column, and a word if it is compared with text. So the server is asked. It decodes each literal, and
-parses the statement again with that word misspelt. Only the parser of dates and times refuses the misspelling.
+Whether a literal reads the clock depends on its type, which PostgreSQL infers from the context. For example, 'today' is
+a date if it is assigned to a date column, but plain text if it is compared with text. To find out, this module has
+PostgreSQL decode each literal, and then parse the statement again with the suspect word misspelled. Only a date or time
+literal makes that parse fail.
 """
 
 from __future__ import annotations

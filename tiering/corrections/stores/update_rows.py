@@ -1,7 +1,8 @@
 """Run the SQL of `tiering update` in the hot database, within the caller's transaction.
 
-The selected rows of every tier are loaded into a temporary table, where PostgreSQL computes their new values. They are
-then saved in the *trash table* of their time range, which serves for an undo and shows exactly which rows are done.
+The selected rows of every tier are loaded into a temporary table, where PostgreSQL computes their new values. The
+changed rows are then saved in a *trash table*, one for each time range. That table makes an undo possible, and shows
+exactly which rows have been updated.
 
 For each changed row, the trash table stores the new row, the old values, and the id of the move whose commit applies
 the change. The id is 0 if the row changes in the same transaction. If an undo has to skip some rows of a time range,

@@ -1,7 +1,7 @@
-"""Undo an update, or apply it again after an older copy of the rows was restored. Both use the values that it saved.
+"""Undo a `tiering update`, or apply the update again after an older copy of the rows was restored.
 
-A row is changed only if it exactly equals its saved version. Therefore no later write is lost, and both operations can
-be killed and repeated.
+Both operations use the old and new values that the update saved. A row is changed only if it exactly equals its saved
+version. Therefore no later write is lost, and both operations can be killed and repeated.
 
 A row that an undo has to skip keeps the update's change. Its time range then does not count as undone, so that a later
 update notices the row (`_apply_skipped_choice` in api.py).

@@ -1,10 +1,10 @@
-"""The cache of installed servers: where it is, what is installed in it, and whether that is intact.
+"""Locate the per-user cache of downloaded server programs, and check what is installed there and whether it is intact.
 
-    <cache>/<lock digest>/   the installation; it appears by one rename, with its manifest already in it
+    <cache>/<lock digest>/   the installed programs and their manifest, put in place by a single rename
     <cache>/archives/        downloaded packages, kept for repairs
-    <cache>/*.json           the lock that was solved for a platform without a shipped one
+    <cache>/*.json           a lock file generated here, if Tiering ships none for this platform
     <cache>/staging/         an installation in progress
-    <cache>/install.lock     held by whoever changes any of these
+    <cache>/install.lock     locked by any process that changes the cache
 
 The installation's path is written into its programs, so it cannot be moved.
 """

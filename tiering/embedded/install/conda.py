@@ -1,5 +1,6 @@
-"""Resolve the versions of conda packages and unpack them, using py-rattler in a child process. Nothing is downloaded
-here.
+"""Resolve conda package versions and unpack the packages, using py-rattler in a child process.
+
+Downloading the packages is left to download.py.
 """
 
 from __future__ import annotations

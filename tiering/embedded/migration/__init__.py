@@ -1,1 +1,1 @@
-"""The one-time migration of documents from SecantusDB, which earlier releases ran in place of MongoDB."""
+"""Migrate an embedded database from SecantusDB, a MongoDB substitute that earlier releases ran, to real MongoDB."""

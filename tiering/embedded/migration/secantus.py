@@ -1,11 +1,14 @@
-"""Migrate a MongoDB directory that SecantusDB wrote to `mongod`, which cannot open it.
+"""Convert a data directory written by SecantusDB, the MongoDB substitute of earlier releases, for use by `mongod`.
+
+`mongod` cannot open such a directory, so the documents are copied:
 
     1. copy `mongo` into `mongo.new`; both servers listen on ports that no application knows
     2. compare every document byte for byte, then the indexes and options
-    3. write the marker, rename `mongo` to `mongo.secantusdb`, and `mongo.new` to `mongo`
+    3. write a marker file, rename `mongo` to `mongo.secantusdb`, and `mongo.new` to `mongo`
 
-Killed before the first rename, the migration starts over; killed between the renames, it does the second one.
-The marker stays in the new directory until a full backup has been taken (backup/migration.py).
+If the migration is killed before the first rename, it starts over. If it is killed between the renames, the next
+attempt does the second rename. The marker file stays in the new directory until a full backup has been taken
+(backup/migration.py).
 """
 
 from __future__ import annotations

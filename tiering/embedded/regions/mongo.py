@@ -1,7 +1,8 @@
-"""The MongoDB of a second region: a member of the primary region's replica set, with priority 0 and no vote.
+"""Run the MongoDB server of a simulated second region, as a member of the primary region's replica set.
 
-Without a vote it does not count towards the majority, so the primary accepts writes whatever happens to it or to the
-link. The configuration names the primary by a port of the link, so the oplog is fetched over the link.
+This member has priority 0 and no vote. It does not count towards the majority, so the primary keeps accepting writes
+even if the member or the network fails. The replica set's configuration gives the primary's address as a port of the
+proxy that simulates the network between the regions, so the oplog is fetched through that proxy.
 """
 
 from __future__ import annotations

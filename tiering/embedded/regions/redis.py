@@ -1,6 +1,7 @@
-"""A second region's replicas of the Redis masters: members of the same cluster that never fail over automatically.
+"""Run the Redis replicas of a simulated second region.
 
-Cluster nodes connect to each other at their announced addresses, so their traffic bypasses the link.
+The replicas belong to the primary region's cluster, but never take over automatically. Cluster nodes connect to each
+other at their announced addresses, so Redis traffic bypasses the proxy that simulates the network between the regions.
 """
 
 from __future__ import annotations

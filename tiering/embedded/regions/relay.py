@@ -1,11 +1,11 @@
 """A TCP proxy that simulates the link between two regions: `relay.py FILE`. Uses only the standard library.
 
-The control file, which is reloaded when it changes, has the routes, the latency, and whether the link is cut. A cut
-link neither forwards data nor closes connections, like a broken cable.
+FILE is a control file, which is reloaded when it changes. It specifies the routes, the latency, and whether the link is
+cut. A cut link neither forwards data nor closes connections, like a broken cable.
 
-A MongoDB primary is known to its replica set by a port of the link. On such a port only connections of other members
-are delayed and cut. The primary also connects to it, to find itself in the configuration, and so do drivers that
-discover the set: neither crosses from one region to the other.
+A MongoDB replica set knows its primary by one of this proxy's ports. On such a port, only connections from other
+members of the set are delayed or cut. The primary also connects to that port, to recognize itself in the configuration,
+and so do drivers that discover the set. Those connections are left alone, because they do not cross between regions.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Run the embedded servers of the additional regions: a standby region, and a witness that decides which is the
-primary.
+"""Run the embedded servers of two additional simulated regions: a standby region and a witness.
+
+The witness decides which region is the primary.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Scratch servers: temporary, isolated servers for test restores, drills and point-in-time recovery."""
+"""Temporary, isolated servers ("scratch servers") for test restores, recovery tests and point-in-time recovery."""

@@ -1,8 +1,8 @@
 """Scan a PostgreSQL table for an erasure while the table is in use, one range of blocks per transaction.
 
-Unlike `stores/postgres/pieces.py`, this module allows concurrent writes and reads no rows to choose the ranges. A table
-that has grown is usually split into the same ranges again, so a scan can resume. A row that is not modified during the
-scan is read exactly once.
+Unlike `stores/postgres/pieces.py`, this module allows concurrent writes and reads no rows to choose the ranges. An
+interrupted scan can resume, because the table is usually split into the same ranges even after it has grown. A row that
+is not modified during the scan is read exactly once.
 """
 
 from __future__ import annotations

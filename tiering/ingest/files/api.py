@@ -1,9 +1,9 @@
 """Load files into the hot tier, each in one transaction and without loss of precision.
 
 A file is validated in full before anything is written, and errors give line numbers. Its rows are then copied directly
-into the hot table. If that hits a duplicate key or an invalid value, they go through a staging table instead, where
-PostgreSQL's own input rules identify the lines. Numbers are never converted to floats on the way.
-Rows that are too old for the hot tier stay there until the next lifecycle run.
+into the hot table. If the copy hits a duplicate key or an invalid value, the rows are loaded through a staging table
+instead, where PostgreSQL identifies the offending lines. Numbers are never converted to floats on the way. Rows that
+are too old for the hot tier stay there until the next run that moves data between tiers.
 """
 
 from __future__ import annotations

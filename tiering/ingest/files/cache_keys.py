@@ -1,4 +1,7 @@
-"""Find the cache keys of a file's rows. PostgreSQL converts the values, so they equal those that a client reads."""
+"""Work out which Redis cache keys are affected by the rows that `tiering load` imports from a file.
+
+PostgreSQL converts the file's values first, so that the keys are built from the same values that a client would read.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Load a file's rows into a MongoDB collection as documents, for `tiering load`.
 
-All rows are checked, and compared with every tier, before the first is written. There is no transaction: an interrupted
-load is completed by repeating it.
+Before anything is written, all rows are validated and compared with the documents in every storage tier. The load is
+not a transaction. To complete an interrupted load, run it again.
 """
 
 from __future__ import annotations

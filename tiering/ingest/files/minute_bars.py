@@ -1,10 +1,10 @@
-"""Convert timeframes given in minutes to names, so that `60` in a `<PER>` column is stored as `1h`.
+"""Convert a price bar's timeframe from minutes to a name, so that `60` in a file's `<PER>` column is stored as `1h`.
 
 Such columns come from MetaStock's layout, which Finam and Stooq use.
 
 Releases up to 0.7 stored the number. The timeframe is part of a bar's key, so reloading such a file under the new name
-would store each bar twice. The number is therefore kept if the dataset already has bars with it in the file's time
-range.
+would store each bar twice. The number is therefore kept if the dataset already has bars with that number in the file's
+time range.
 """
 
 from __future__ import annotations

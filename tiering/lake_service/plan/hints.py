@@ -1,7 +1,8 @@
 """Extract hints, which are comparisons of a column with constants, from a WHERE clause that postgres_fdw sends.
 
-Hints only let the service skip rows. PostgreSQL tests every condition on the returned rows itself, so anything that is
-not understood here is ignored. The clause comes from a probe (statements.py), and looks like this:
+The lake service, which reads Parquet files on S3 for PostgreSQL, uses hints only to skip rows. PostgreSQL tests every
+condition on the returned rows itself, so anything that is not understood here is ignored. The clause comes from a query
+on an empty foreign table, called a probe (statements.py), and looks like this:
 
     ((f1 = ANY ('{5,6}'::bigint[]))) AND ((f2 >= $1::timestamp with time zone))
 """

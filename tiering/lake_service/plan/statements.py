@@ -1,16 +1,20 @@
 """Parse the SQL statements that postgres_fdw sends to the lake service, and refuse all others.
 
-A *slice* is a foreign table for one time range of a dataset. A *probe* is an empty foreign table that reveals the
-query's conditions. Here is a statement for a probe, followed by one for a slice:
+The lake service reads Parquet files on S3 for PostgreSQL. A *slice* is a foreign table for one time range of a dataset.
+A *probe* is an empty foreign table that reveals the query's conditions. Here is a statement for a probe, followed by
+one for a slice:
 
     DECLARE c1 CURSOR FOR
     SELECT f1 FROM "events probe"."1735689600_1769904000" WHERE ((f1 = 5)) AND ((scan IS DISTINCT FROM $1::text))
     DECLARE c2 CURSOR FOR
     SELECT f1, f6 FROM events."1767225600_1769904000" WHERE ((files <> $1::text)) AND ((scan IS DISTINCT FROM $2::text))
 
-The schema is the dataset, and the table is a range in Unix seconds. `f6` is the column with field id 6. `files` gets a
-line for each cold unit: its range and its location. PostgreSQL does not check again what it sends, so a slice may have
-no other condition. A probe may have any, because it has no rows. Its hints apply to the slices with its `scan`.
+The schema name is the dataset, and the table name is a time range in Unix seconds. `f6` is the column with field id 6.
+The parameter for `files` has one line for each cold time range to read, with the range and its location.
+
+PostgreSQL does not recheck the conditions that it sends to a foreign server, so a statement for a slice must have no
+other conditions. A statement for a probe may have any conditions, because a probe has no rows. The probe's conditions
+are used to skip rows in the slices that have the same `scan` value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Pure parsing of the values in tabular files: columns, numbers, dates, zones and units."""
+"""Parse the column names, numbers, dates, time zones and units in the files that `tiering load` imports. No I/O."""
 
 from lazy_loader import attach_stub
 

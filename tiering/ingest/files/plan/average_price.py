@@ -3,8 +3,8 @@
 A wrong unit makes the two differ by a power of ten. Correct files can differ too: futures have multipliers, London
 quotes in pence, and a split adjusts prices tenfold. A difference is an error only if none of these can explain it.
 
-Two cases remain: an amount that is at least 1,000 times too small, and a volume that is at least 100 times too small
-when the symbol is a numeric stock code or the header says shares.
+That leaves two errors. One is an amount that is at least 1,000 times too small. The other is a volume that is at least
+100 times too small, provided that the symbol is a numeric stock code or the header says shares.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Determine the units of volume and amount in TradingAgents-CN's price bars, which vary by vendor and version.
 
-Amount / volume is the average price paid, so in the right units it lies between low and high. Forward adjustment lowers
-old prices by any factor, but leaves the newest as they were. A bar that does not show its units therefore takes those
-of the newest bars in its *write batch*: the bars of one share, vendor and period that were written in the same hour.
+A bar's amount divided by its volume is the average price paid. In the right units, that price lies between the bar's
+low and high. This test can fail for old bars, because forward adjustment for splits and dividends lowers old prices by
+an arbitrary factor. The newest prices are unaffected. A bar whose units cannot be determined therefore takes the units
+of the newest bars in its *write batch*. A write batch is the bars of one stock, vendor and period that were written in
+the same hour.
 """
 
 from __future__ import annotations

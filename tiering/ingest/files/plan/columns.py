@@ -1,4 +1,4 @@
-"""Map a file's columns to a table's by name, alias and the user's options."""
+"""Match the columns of an imported file to the columns of the target table, by name, alias or the user's options."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Detect the date format of a column and parse its timestamps. Ambiguous values are rejected, never guessed.
 
-The format is inferred from the whole column: 13/01/2024 shows that the day also comes first in 02/01/2024, and so can
-the intervals between daily bars. The result never depends on today's date.
+The format is inferred from the whole column. For example, the value 13/01/2024 shows that the day comes first, so
+02/01/2024 in the same column is 2 January. The intervals between daily price bars can also reveal the order. The result
+never depends on today's date.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Advise on the encoding of text that is not UTF-8.
+"""Help the user choose the right encoding for an imported text file that is not UTF-8.
 
 An encoding such as cp1252 accepts nearly any bytes, so a wrong one garbles text without an error. The advice therefore
 shows how each encoding reads the file.

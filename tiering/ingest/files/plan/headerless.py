@@ -1,7 +1,7 @@
 """Infer the column names of a file of price bars that has no header, if its values are unambiguous.
 
-High and low are the prices that enclose the other two. Open and close are told apart by the usual order, or by each bar
-opening near the previous close.
+Of the four price columns, high and low are those that enclose the other two. Open and close are told apart by the usual
+column order, or by the fact that each bar opens near the previous bar's close.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Normalise symbols, markets and timeframes, so that `600999` and `CN` find the rows of every vendor."""
+"""Convert the vendors' different spellings of stock symbols, markets and timeframes to one standard form.
+
+A query for the symbol `600999` in the market `CN` then finds the rows from every vendor.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recognise the news of AKShare, Alpha Vantage, Finnhub, Tushare and yfinance by the names of their columns."""
+"""Recognize a news file from AKShare, Alpha Vantage, Finnhub, Tushare or yfinance by the names of its columns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Recognise files of financial statements: vendors' names for the figures, and layouts with a column per period."""
+"""Recognize files of financial statements for `tiering load`.
+
+This module knows the vendors' names for the figures, and detects layouts that have one column per reporting period.
+"""
 
 from __future__ import annotations
 

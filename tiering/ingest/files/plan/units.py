@@ -1,4 +1,7 @@
-"""Find the unit of a column of numbers: in its header, as in `成交额(万元)` or `Volume ('000)`, or from the prices."""
+"""Detect the unit, such as thousands, of a numeric column in an imported file.
+
+The unit is read from the column's header, as in `成交额(万元)` or `Volume ('000)`, or inferred from the file's prices.
+"""
 
 from __future__ import annotations
 

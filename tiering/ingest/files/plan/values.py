@@ -1,7 +1,7 @@
-"""Convert columns of text to PostgreSQL's unambiguous input syntax.
+"""Convert the text values in an imported file's columns to a form that PostgreSQL parses unambiguously.
 
 A column that is already in that syntax passes a vectorised check and is left unchanged. Otherwise each distinct value
-is parsed once, and failures are collected with their lines. PostgreSQL checks type ranges and keys later.
+is parsed once, and failures are collected with their line numbers. PostgreSQL checks type ranges and keys later.
 """
 
 from __future__ import annotations
