@@ -141,7 +141,7 @@ def send_changes(server: PrefectServer, changes: Iterable[ServerChange]) -> None
 def deploy_with_prefect(plan: DeployPlan) -> None:
     """Deploy by running `prefect deploy` on a temporary prefect.yaml.
 
-    That file preserves pauses, users' edits, and references to Prefect blocks.
+    The temporary file is written so that the deploy preserves pauses, users' edits, and references to Prefect blocks.
     """
     server = plan.found.server
     entries = []

@@ -46,7 +46,8 @@ def read_automations(project: Path) -> list[Entry]:
 def limit_to_deployments(automation: Entry, deployments: Collection[str]) -> Entry:
     """Make an automation match only the runs of the deployments with these ids.
 
-    Heartbeats and state changes both name the deployment. Flow names, pools and tags may be shared with others.
+    The deployment is used as the filter because both heartbeat events and state change events name it. Flow names, work
+    pools and tags would not do, because other projects may share them.
     """
     ids = [f"prefect.deployment.{deployment_id}" for deployment_id in sorted(deployments)]
     related = {"prefect.resource.role": "deployment", "prefect.resource.id": ids}

@@ -340,8 +340,9 @@ class DeployPlan:
     def pool_changes(self) -> list[ServerChange]:
         """Return the changes that create the work pool, or update the command and directory of Tiering's pool.
 
-        With our command, a run dies with its worker, and Prefect skips a Python process that only resolves the working
-        directory, which saves two seconds per run. The command is not a job variable, so a run cannot override it.
+        The pool's command is Tiering's own launcher for flow runs. The launcher makes a run die with its worker. It
+        also saves two seconds per run, because Prefect need not start an extra Python process to resolve the working
+        directory. The command is not a job variable, so a run cannot override it.
         """
         changes = []
         for name in sorted({entry["work_pool"]["name"] for entry in self.entries.values()}):
@@ -378,9 +379,10 @@ class DeployPlan:
         return changes
 
     def deployment_changes(self) -> list[ServerChange]:
-        """Return the changes that create or update deployments, if the document does not need `prefect deploy`.
+        """Return the API changes that create or update deployments.
 
-        The request for a new deployment lacks the flow's ID, which `send_changes` adds.
+        These changes are used when prefect.yaml is simple enough to be deployed without `prefect deploy`. The request
+        for a new deployment lacks the flow's ID, which `send_changes` adds.
         """
         version = _infer_version()
         changes = []
@@ -467,11 +469,12 @@ class DeployPlan:
         return changes
 
     def inventory_changes(self) -> tuple[list[ServerChange], list[ServerChange]]:
-        """Return the updates to the INVENTORY variable to send before and after the deployment changes.
+        """Return two lists of updates to the Prefect variable that records which deployments Tiering has created.
 
-        A fresh start empties the variable first. Otherwise, if the deploy were interrupted, the deployments not yet
-        created would count as deleted. A variable of that name without Tiering's tag belongs to someone else, and is
-        not changed.
+        The first list is sent before the deployments are changed, and the second list afterwards. If the server has
+        none of Tiering's deployments, the first list empties the variable. Otherwise, after an interrupted deploy, the
+        deployments not yet created would look as if a user had deleted them. A variable with the same name (INVENTORY)
+        but without Tiering's tag belongs to someone else, and is not changed.
         """
 
         def change(method: str, path: str, value: str) -> list[ServerChange]:
@@ -488,10 +491,10 @@ class DeployPlan:
         return [] if self.our_deployments else change("PATCH", path, ""), change("PATCH", path, value)
 
     def limit_removals(self, names: list[str]) -> list[ServerChange]:
-        """Return the changes that delete these concurrency limits, on an upgrade from a release that created them.
+        """Return the changes that delete the named concurrency limits, when upgrading from a release that created them.
 
-        A limit cannot carry an ownership mark. Limits that appear later, or that a user has changed, are therefore
-        kept.
+        Prefect offers no way to mark a limit as Tiering's. To be safe, a limit is kept if it appears after the upgrade,
+        or if a user has changed it.
         """
         if all("version" in (read_mark(deployment) or {}) for deployment in self.our_deployments.values()):
             return []

@@ -28,7 +28,7 @@ Request = tuple[str, str, object]
 def is_plain_document(document: Entry) -> bool:
     """Return whether a prefect.yaml can be deployed directly, with nothing for `prefect deploy` to evaluate or run.
 
-    Workers evaluate pull steps, and references to blocks in job variables.
+    Pull steps, and references to blocks in job variables, are allowed, because workers evaluate those at run time.
     """
     entries = document.get("deployments") or []
     schedules = [schedule for entry in entries for schedule in entry.get("schedules") or []]
@@ -56,7 +56,10 @@ def reveal_blocks(variables: Entry) -> Entry:
 
 
 def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull: list[Entry] | None) -> Entry:
-    """Convert an entry of prefect.yaml, without its schedules and its form, to the format of Prefect's API."""
+    """Convert a deployment in prefect.yaml to the format of Prefect's API.
+
+    The deployment's schedules and the schema of its parameter form are left out.
+    """
     pool = entry.get("work_pool") or {}
     limit = entry.get("concurrency_limit")
     limit = limit if isinstance(limit, dict) else {"limit": limit}
@@ -97,8 +100,9 @@ def differing_fields(deployment: Entry, spec: Entry) -> list[str]:
 def match_schedules(
     deployment: Entry, specs: list[Entry], our_slugs: dict[str, bool]
 ) -> list[tuple[Entry, Entry | None, bool]]:
-    """Return (definition, matching schedule on the server or None, should be active) for each defined schedule.
+    """Pair each schedule that a deployment defines with the matching schedule on the Prefect server.
 
+    Each result is a tuple of the definition, the server's schedule or None, and whether the schedule should be active.
     A schedule that was paused on the server stays paused through any change, even a change of slug. The exception is a
     pause that the definition itself requested.
     """

@@ -81,11 +81,12 @@ def derive(project: Path, pool: str = POOL, deployed: Collection[str] = ()) -> D
     """Derive the deployments from a project's policy file, settings and prefect.yaml.
 
     Args:
-        deployed: `key_of` our deployments on the server. They stay if only a setting is missing, because the workers
-            may have it: backups must not end because of a deploy from a machine without the backup key.
+        deployed: The keys (see `key_of`) of Tiering's deployments that are already on the server. These deployments are
+            kept even if a setting that they need is missing here, because the workers may have that setting. For
+            example, a deploy from a machine without the backup key must not stop the backups.
 
     Raises:
-        PolicyError: the policy file is invalid, or its `schedules:` names no deployment.
+        PolicyError: the policy file is invalid, or its `schedules:` names a deployment that does not exist.
         SettingsError: prefect.yaml is malformed.
     """
     with contextlib.chdir(project):
@@ -93,7 +94,10 @@ def derive(project: Path, pool: str = POOL, deployed: Collection[str] = ()) -> D
 
 
 def derive_shipped(pool: str = POOL) -> DerivedDeployments:
-    """Derive the contents of the shipped prefect.yaml: the shipped policy's deployments, assuming all servers."""
+    """Derive the contents of the prefect.yaml that ships with Tiering, from the built-in policy.
+
+    All optional servers are assumed to be configured.
+    """
     return _derive(Path(PROJECT, "deployments", "policies.yaml"), (), FileEdits(), pool)
 
 
@@ -165,7 +169,8 @@ def _find_left_out(
 def _missing_settings() -> list[str]:
     """List which of MongoDB, Redis and the backup key are not configured.
 
-    If no servers are configured yet, return an empty list, assuming that the policy's servers will be.
+    If no servers are configured yet, return an empty list, on the assumption that the servers which the policy needs
+    will be configured later.
     """
     try:
         settings = load_settings()

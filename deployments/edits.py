@@ -46,10 +46,10 @@ class FileEdits:
     """A user's changes to a generated prefect.yaml. Deployments are identified by `key_of`.
 
     Attributes:
-        changed: the keys that differ, with their values; None for a key that was deleted.
-        added: the deployments that the original did not have.
-        removed: those that only the original had.
-        document: top-level keys, such as `pull`.
+        changed: For each edited deployment, the changed keys and their new values. A deleted key has the value None.
+        added: The deployments that the user has added.
+        removed: The deployments that the user has removed.
+        document: The file's top-level settings, such as `pull`.
     """
 
     changed: Mapping[str, Entry] = field(default_factory=dict)
@@ -64,7 +64,10 @@ def key_of(entry: Entry) -> str:
 
 
 def full_name(key: str) -> str:
-    """Return the name that Prefect shows, `sweep/all`, for a flow that is named after its function."""
+    """Return a deployment's name as Prefect shows it, such as `sweep/all`.
+
+    The flow is assumed to be named after its Python function.
+    """
     entrypoint, _, name = key.partition("/")
     return f"{entrypoint.rpartition('.')[2].replace('_', '-')}/{name}"
 
@@ -80,7 +83,8 @@ def checksums_of(entries: Mapping[str, Entry]) -> dict[str, str]:
 def find_edits(document: Entry, originals: Sequence[Checksums]) -> FileEdits:
     """Find the user's edits in a prefect.yaml, by comparing its values with the checksums stored in it.
 
-    If the file has no checksums, use the most similar set in `originals`, which is ordered oldest first.
+    `originals` holds the checksums of the files that earlier releases shipped, oldest first. If the file contains no
+    checksums, the most similar of those is used.
     """
     top_level = {key: value for key, value in document.items() if key not in NOT_CARRIED}
     if document.get("deployments") is None:

@@ -26,7 +26,7 @@ class _Dumper(yaml.SafeDumper):
 
 
 def render(document: Entry, checksums: Checksums) -> str:
-    """Write a document with a line for each key of a deployment, and a line for each schedule."""
+    """Format a prefect.yaml as text, with one line for each key of a deployment and one line for each schedule."""
     entries = document["deployments"]
     anchored = {}
     for key in ANCHORS:

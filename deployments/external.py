@@ -80,7 +80,10 @@ def without_embedded_variables(variables: Mapping[str, str], stack_dir: Path) ->
 
 
 def remove_embedded_variables(env_file: Path, stack_dir: Path) -> None:
-    """Remove the embedded server's lines from `.env`. Prefect would apply its login and CA bundle to any server."""
+    """Remove the settings of Tiering's embedded Prefect server from `.env`.
+
+    If they stayed, Prefect would use the embedded server's login and CA bundle for any other server too.
+    """
     lines, _ = read_variables(env_file)
     if our_names := lines.keys() - without_embedded_variables(lines, stack_dir).keys():
         kept_lines = [

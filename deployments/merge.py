@@ -37,12 +37,13 @@ UNKNOWN = object()
 
 @dataclass(frozen=True)
 class KeptEdit:
-    """A value that somebody set in Prefect, and that a deploy leaves in place.
+    """A value that a user has edited in Prefect, and that a deploy leaves in place.
 
     Attributes:
-        kind: `parameter` or `schedule`.
-        name: the parameter's name, or the schedule's slug.
-        is_conflict: the definition has changed too since the last deploy, and that change is not applied.
+        kind: What was edited, either `parameter` or `schedule`.
+        name: The parameter's name, or the schedule's slug.
+        is_conflict: Whether Tiering's own definition of the value has also changed since the last deploy. That change
+            is not applied.
     """
 
     kind: str
@@ -62,9 +63,9 @@ class MergedDeployment:
     """The parameters and schedules to deploy, after merging a definition with the user's edits in Prefect.
 
     Attributes:
-        parameters: those of the definition, with the edited ones in their place.
-        schedules: the defined schedules that nobody has edited or deleted.
-        updates: schedule id → the fields to change in a schedule that is otherwise left alone.
+        parameters: The defined parameters, with the user's edited values replacing the defined values.
+        schedules: The defined schedules that no user has edited or deleted.
+        updates: The fields to change in schedules that are otherwise left as they are, by schedule ID.
     """
 
     parameters: Entry
@@ -109,10 +110,12 @@ def record_evaluated(entry: Entry, merged: MergedDeployment, before: Entry, depl
 def last_applied(deployment: Entry, mark: Entry | None, released: Collection[str]) -> Entry:
     """Return the parameters and schedules that the last deploy applied to a deployment.
 
-    A part is omitted if it is unknown. Every difference in that part then counts as a user's edit.
+    If the applied parameters or schedules are unknown, they are omitted from the result. Every difference between the
+    definition and the server then counts as a user's edit.
 
-    Releases up to 0.3.0 and `prefect deploy` record nothing. If the server has exactly what a shipped prefect.yaml
-    had, by the checksums in `released`, nobody has edited it.
+    Releases up to 0.3.0 and `prefect deploy` do not record what they applied. `released` holds the checksums of the
+    prefect.yaml files that Tiering has shipped. If the server's values match one of those files, they count as
+    unedited.
     """
     if mark and APPLIED in mark:
         return dict(mark[APPLIED])
@@ -138,8 +141,8 @@ def merge_deployment(
     """Merge a deployment's definition with the edits that users have made on the Prefect server.
 
     Args:
-        created: the slugs of the schedules that we have created, and whether each was defined as active.
-        names: the parameters that the flow takes.
+        created: Maps the slug of each schedule that Tiering has created to whether it was defined as active.
+        names: The names of the flow's parameters.
     """
     merged = MergedDeployment(dict(entry.get("parameters") or {}), [])
     _merge_parameters(merged, deployment["parameters"] or {}, applied.get("parameters"), names)

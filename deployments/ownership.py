@@ -44,7 +44,7 @@ SET_DIRECTORY = "prefect.deployments.steps.set_working_directory"
 
 @dataclass(frozen=True)
 class InstallationIdentity:
-    """Identifies a Tiering installation by its project directory and, if configured, its lake's S3 location."""
+    """Identifies a Tiering installation by its project directory and, if configured, the S3 location of its data."""
 
     directory: str
     lake: str = ""
@@ -70,9 +70,9 @@ def is_our_pool(pool: Entry) -> bool:
 def choose_pool(pools: Iterable[Entry], deployments: Collection[Entry], *, if_unused: bool = False) -> str:
     """Return the name of the default work pool.
 
-    This is the pool of the last deploy, or else `local`, or else `tiering` if `local` belongs to another project. With
-    `if_unused`, any `local` pool without deployments is accepted, because a worker with `--pool local` may just have
-    created it.
+    The pool of the last deploy is preferred. Otherwise the name is `local`, unless another project owns a pool of that
+    name, in which case it is `tiering`. With `if_unused`, any `local` pool without deployments is accepted, because a
+    worker with `--pool local` may just have created it.
     """
     used_pools = [str(mark["pool"]) for deployment in deployments if (mark := read_mark(deployment))]
     is_taken = any(pool["name"] == DEFAULT_POOL and not is_our_pool(pool) for pool in pools)
@@ -89,8 +89,8 @@ def is_our_unmarked_deployment(
     """Return whether a deployment that lacks Tiering's ownership mark was created from Tiering's prefect.yaml.
 
     Args:
-        definition: the definition of the same name, if there is one.
-        is_shipped: whether we have ever shipped a deployment of this entrypoint and name.
+        definition: Tiering's definition of a deployment with the same name, or None.
+        is_shipped: Whether any Tiering release has shipped a deployment with this entrypoint and name.
     """
     loggers = str(((deployment.get("job_variables") or {}).get("env") or {}).get("PREFECT_LOGGING_EXTRA_LOGGERS", ""))
     logs_ours = TAG in re.findall(r"[\w.]+", loggers)

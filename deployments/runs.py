@@ -120,7 +120,8 @@ def _set_crashed(server: PrefectServer, path: str, message: str) -> None:
 def find_leaked_slots(server: PrefectServer, deployments: Collection[Entry]) -> list[Entry]:
     """Return the deployments that have an occupied concurrency slot but no run in progress.
 
-    The server keeps the count in its database and the lease in memory. After a restart, deleting a run leaves its slot.
+    Slots leak because the Prefect server keeps the slot count in its database, but the slot's lease only in memory.
+    After a server restart, deleting a run therefore no longer frees its slot.
     """
     with_slots = [entry for entry in deployments if (entry["global_concurrency_limit"] or {}).get("active_slots")]
     # A run that waits for a retry is Scheduled, and keeps its slot.
@@ -136,7 +137,10 @@ def free_slots(server: PrefectServer, deployment: Entry) -> None:
 
 
 def start_run(name: str, **parameters: object) -> bool:
-    """Start a run of our deployment `flow/name`; return False if there is none, or if it is another project's."""
+    """Start a run of the deployment `name`, given as `flow/deployment`, and return whether a run was started.
+
+    Return False if the deployment does not exist, or belongs to another project.
+    """
     with closing(current_server()) as server:
         deployment = server.find("/deployments/name", name)
         if deployment is None or not read_mark(deployment):

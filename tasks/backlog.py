@@ -10,7 +10,10 @@ from .options import BOUNDED
 
 
 def can_hand_over() -> bool:
-    """Return whether a follow-up run can be queued: this run belongs to a deployment, and has no parent flow."""
+    """Return whether the current flow run can queue a follow-up run to finish its work.
+
+    That is possible if the run belongs to a deployment and has no parent flow.
+    """
     return bool(runtime.deployment.id) and not runtime.flow_run.parent_flow_run_id
 
 

@@ -16,7 +16,10 @@ T = TypeVar("T")
 
 
 def failed_if(problem: str | None, result: T) -> T:
-    """Return a task's result. With a problem, the task ends as Failed, and `Stage.result` still gives the result."""
+    """Return `result` from a Prefect task, and make the task end as Failed if `problem` is set.
+
+    Even if the task fails, the flow can still read the result through `Stage.result`.
+    """
     return cast(T, Failed(message=problem, data=result)) if problem else result
 
 

@@ -28,9 +28,10 @@ class TieringFlow(Flow[P, R]):
     """A Prefect flow that fills in empty parameters from its deployment, except in direct calls and subflows."""
 
     def validate_parameters(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Fill in empty parameters, and then validate them. A null would fail the validation of `dry_run`.
+        """Fill in empty parameters from the deployment, and then validate them.
 
-        Every run begins here, so logging is set up too.
+        The order matters, because a null would fail the validation of a parameter such as `dry_run`. This method also
+        sets up logging, because every flow run starts by calling it.
         """
         prepare_logging()
         is_started_by_worker = FlowRunContext.get() is None and runtime.flow_run.id

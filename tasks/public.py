@@ -77,10 +77,10 @@ def load_file(
     """Load a file into a dataset's hot table in one transaction, as `tiering load` does. Safe to repeat.
 
     Args:
-        constants: column → value, for columns that the file lacks (`--set`).
-        columns: the file's column → the table's column (`--map`).
-        zone: the time zone of times that have none (`--zone`).
-        on_conflict: refuse, skip or replace, if any tier has a different row for a key.
+        constants: Fixed values, by column name, for columns that the file lacks (`--set`).
+        columns: A mapping from the file's column names to the table's column names (`--map`).
+        zone: The time zone for timestamps that do not specify one (`--zone`).
+        on_conflict: What to do if any tier already has a different row with the same key: refuse, skip or replace.
 
     Raises:
         SchemaMismatch: the file is invalid, and nothing was loaded. The error gives the lines.
@@ -128,15 +128,16 @@ def move_range(
     are skipped. A table is moved together with its parent and child tables.
 
     Args:
-        begin: with a time zone, like `end`. Omit both for the whole dataset.
-        transition: hot-to-warm, compress, warm-to-cold, archive or expire.
-        at: the time to plan for. Default: now.
+        begin: The start of the period. `begin` and `end` must have a time zone. Omit both to cover the whole dataset.
+        transition: The kind of move: hot-to-warm, compress, warm-to-cold, archive or expire.
+        at: The time at which the data must be due. The default is now.
 
     Returns:
-        The receipts. A unit that waits for a budget has none, and is logged.
+        The receipts. A time range that must wait because of a disk space or WAL limit has no receipt, and is logged.
 
     Raises:
-        TieringError: a unit failed, or its wait for a budget needs a person. The others were still moved.
+        TieringError: A time range failed to move, or cannot move until an operator acts. The other time ranges were
+            still moved.
     """
     if transition not in FLOW_TRANSITIONS:
         hint = f"Use one of {', '.join(FLOW_TRANSITIONS)}."

@@ -37,10 +37,12 @@ class DailyBar(NamedTuple):
 
 
 def read(*symbols: str) -> list[DailyBar]:
-    """Read the package's CSV files. The package is not imported: that takes seconds.
+    """Read the demo's daily price bars from the CSV files that ship with the Python package `arch`.
+
+    The package is located but not imported, because importing it takes seconds.
 
     Raises:
-        DemoFailed: it is not installed.
+        DemoFailed: The package `arch` is not installed.
     """
     package = importlib.util.find_spec("arch")
     if package is None or package.origin is None:
@@ -78,7 +80,7 @@ def query_all(stores: Stores) -> list[DailyBar]:
 
 
 def require_equal(actual_bars: Iterable[DailyBar], source: Sequence[DailyBar], subject: str) -> None:
-    """Check that every bar of the source is there exactly once, with the same digits, and that no other is."""
+    """Check that `actual_bars` has every price bar of `source` exactly once, with equal values, and no other bars."""
     bars = sorted(actual_bars)
     if len(bars) != len(source):
         raise DemoFailed(f"{subject} has {len(bars)} bars, and the source file {len(source)}")

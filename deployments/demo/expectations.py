@@ -80,10 +80,10 @@ def sample_data_of(data_class: str) -> seed.TradingSampleData:
 
 
 def compute_expectations(policies: Policies, now: datetime) -> DemoExpectations:
-    """Compute the expectations for a demo that runs at `now`.
+    """Compute which sample data and results to expect from a full demo that runs at the time `now`.
 
     Raises:
-        Impossible: with these policies, a scene has no suitable unit or user.
+        Impossible: Under these policies, a step of the demo would have no suitable time range or user to work on.
     """
     bars, news = (_tiers_by_unit(policies, name, now) for name in (BARS, NEWS))
     expired = _units_in_tier(bars, Tier.EXPIRED, 2)

@@ -129,7 +129,10 @@ def _check_classes(demo: Demo, expected: DemoExpectations, later: datetime) -> N
 
 
 def _run_recovery_scenes(demo: Demo) -> None:
-    """Back up, run a PITR and a drill. These use the servers' clocks, not `demo.now`."""
+    """Run the demo's backup, point-in-time recovery and disaster recovery test.
+
+    These steps use the servers' real clocks instead of the demo's time, `demo.now`.
+    """
     with recovery.run_archiving(demo.stores, demo.settings, with_oplog=True) as archive:
         step("Back up PostgreSQL, MongoDB and Redis, encrypted; archive the WAL and the oplog")
         recovery.back_up(archive)

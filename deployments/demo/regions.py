@@ -90,7 +90,11 @@ class OrderApplication:
 
 
 def lose_region(directory: Path) -> None:
-    """Start two regions and a witness, kill one under writes, let the other take over, and bring the old one back."""
+    """Demonstrate a failover: kill the primary region during writes, and let the second region take over.
+
+    The function starts both regions and a witness, which records the primary. At the end, the old primary is brought
+    back.
+    """
     directory.mkdir(parents=True)
     env = directory / ".env"
     file = directory / "policies.yaml"

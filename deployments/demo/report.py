@@ -42,7 +42,10 @@ class DemoReport:
     totals: defaultdict[str, TransitionTotals] = field(default_factory=lambda: defaultdict(TransitionTotals))
 
     def add_run(self, flow: str, wall_s: float, start_s: float) -> None:
-        """Add one run, with the seconds from its submission to its end and to its start."""
+        """Add a flow run to the demo's report.
+
+        `wall_s` is the seconds from the run's submission to its end, and `start_s` from its submission to its start.
+        """
         total = self.totals[flow]
         total.runs += 1
         total.wall_s += wall_s

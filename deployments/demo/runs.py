@@ -29,7 +29,7 @@ ENDED = ["COMPLETED", "FAILED", "CANCELLED", "CRASHED"]
 
 @dataclass(frozen=True)
 class CompletedRun:
-    """A completed run, with the seconds from its submission to its end and to its start."""
+    """A completed Prefect flow run of the demo, with how long it waited to start and how long it took in total."""
 
     deployment: str
     wall_s: float
@@ -39,12 +39,12 @@ class CompletedRun:
 
 @dataclass(frozen=True)
 class Demo:
-    """The servers, stores and settings that all scenes of the demo share.
+    """The servers, connections and settings that all steps of the demo share.
 
     Attributes:
-        place: the directory of the demo.
-        prefect: a client of its Prefect server.
-        now: the time from which ages are counted.
+        place: The demo's directory.
+        prefect: A client for the demo's Prefect server.
+        now: The time from which the age of the data is measured.
     """
 
     place: Path
@@ -100,7 +100,7 @@ class Demo:
 
 @contextmanager
 def open_demo(stack: Stack, place: Path, now: datetime) -> Iterator[Demo]:
-    """Open the stores, and direct all Prefect calls of this process to the stack's server."""
+    """Connect to the demo's databases and S3, and direct this process's Prefect calls to the demo's Prefect server."""
     from prefect.client.orchestration import get_client
     from prefect.settings import PREFECT_API_AUTH_STRING, PREFECT_API_URL, temporary_settings
 
@@ -132,5 +132,5 @@ def _summarize(name: str, flow_run: Any) -> CompletedRun:
 
 
 def _pids(stack: Stack) -> list[int]:
-    """List the processes that work on runs: not the Prefect server, which uses CPU even when idle."""
+    """List the PIDs of the demo's processes, except the Prefect server, which uses CPU even when it is idle."""
     return [process.pid for name, process in stack.state.processes().items() if name != bringup.SERVER]

@@ -32,9 +32,9 @@ FULL_BYTES = 50_000_000
 
 
 def play(at: datetime | None, *, full: bool, keep: bool) -> str:
-    """Run the demo, then stop everything unless `keep` is set; return why it failed, or an empty string.
+    """Run the demo, and return why it failed, or an empty string if it succeeded.
 
-    An interrupt stops everything even with `keep`.
+    The servers are stopped afterwards unless `keep` is set. After an interrupt, they are always stopped.
     """
     demo_dir = PLACE.resolve()
     failure = "interrupted"
@@ -186,7 +186,7 @@ def _stop_servers(demo_dir: Path, report: Report = ignore_report) -> None:
 
 
 def _shut_down_demo(demo_dir: Path, *, keep_data: bool) -> None:
-    """Stop every server, even if stdout is closed; data and logs stay only after a failure."""
+    """Stop all of the demo's servers, even if stdout is closed. Their data and logs are kept only after a failure."""
     if not demo_dir.exists():
         return
     try:

@@ -80,7 +80,7 @@ def _tier_of_year(year: int, hot_from: int, warm_from: int) -> Tier:
 
 
 def _require_tiers(demo: Demo, source: Sequence[DailyBar], hot_from: int, warm_from: int) -> None:
-    """Check that each year is in the tier of its age, with as many bars as the source has; print where they are."""
+    """Check that each year's price bars are complete and in the right tier for their age, and print where they are."""
     counts = Counter(bar.day.year for bar in source)
     expected = {year: _tier_of_year(year, hot_from, warm_from) for year in counts}
     residences, _ = lifecycle.survey_dataset(demo.stores, lifecycle.require_dataset(demo.stores, INDEX))

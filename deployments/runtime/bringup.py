@@ -128,10 +128,11 @@ class StartupTimings:
 
 
 def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarded: bool = True) -> StartupTimings:
-    """Start whatever is not running, apply the deployments, and write `.env` in the project.
+    """Implement `tiering up`: start the servers that are not running, deploy the Prefect flows, and write `.env`.
 
     Flows run in `project`, the directory with prefect.yaml. With `guarded`, the background services start too. If
-    PREFECT_API_URL names the user's own server, that one is used, and a worker starts only in a pool that is ours.
+    PREFECT_API_URL names the user's own server, that server is used, and a worker is started only for a work pool that
+    belongs to Tiering.
 
     Raises:
         StackError: a process did not start; the message includes the end of its log.
@@ -196,7 +197,10 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
 
 
 def down(stack_dir: Path, report: Report = ignore_report) -> None:
-    """Stop the supervisor, the workers and their runs, the fork server, Prefect and the databases. Data is kept."""
+    """Implement `tiering down`: stop all of Tiering's processes, including flow runs, Prefect and the databases.
+
+    The data is kept.
+    """
     stack = Stack(stack_dir, report=report)
     stack.stop_supervisor()
     with stack.state.hold_lock(PLATFORM_LOCK):
@@ -320,9 +324,9 @@ def _adopt_server(stack: Stack, project: Path, external: PrefectServer, report: 
 
 
 def _monitor_login(stack: Stack) -> dict[str, str]:
-    """Return TIERING_MONITOR_LOGIN, set to the embedded Prefect server's login.
+    """Return the variable TIERING_MONITOR_LOGIN, so that the monitor page uses the embedded Prefect server's login.
 
-    With the user's own Prefect server, return {}, because `.env` then contains the monitor's login.
+    If the user has their own Prefect server, return an empty dict, because `.env` then contains the monitor's login.
     """
     return {} if WorkerTarget.read(stack.directory).address else {"TIERING_MONITOR_LOGIN": _prefect_login(stack)}
 

@@ -196,7 +196,7 @@ def watch_parent(parent: int, signum: signal.Signals) -> None:
 
 
 def run_flow() -> None:
-    """Run Prefect's engine in this process, unless a later run of the same schedule is due as well."""
+    """Execute a flow run with Prefect's engine in this process, unless a later run of the same schedule is also due."""
     from prefect import get_client, runtime
 
     from deployments.runtime.lateness import skip_if_superseded

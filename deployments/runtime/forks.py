@@ -121,7 +121,7 @@ def preload() -> bool:
 
 
 def _build_models() -> None:
-    """Build what botocore and Prefect build on first use, which each run would otherwise repeat."""
+    """Build the objects that botocore and Prefect create on first use, so that flow runs need not rebuild them."""
     from prefect.client.schemas import objects, responses
     from prefect.events import Event
 

@@ -25,7 +25,7 @@ def read_setting(project: Path, name: str) -> str:
 def unless_set(project: Path, defaults: dict[str, str]) -> dict[str, str]:
     """Return the `defaults` that the user has not set in the environment or in `.env`.
 
-    In a child's environment, a default would take precedence over the user's value in `.env`.
+    The other defaults must not be passed to a child process, where they would override the user's values in `.env`.
     """
     return {name: value for name, value in defaults.items() if not read_setting(project, name)}
 

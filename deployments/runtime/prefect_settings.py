@@ -59,8 +59,8 @@ PLUGIN = {"PREFECT_PLUGINS_ENABLED": "true", "PREFECT_PLUGINS_ALLOW": "tiering"}
 def minimal_ca_bundle(directory: Path) -> dict[str, str]:
     """Write a CA bundle with one certificate, and return the variable that makes Prefect's clients use it.
 
-    Each client parses the bundle although the local server uses plain HTTP, and a flow run creates twenty clients.
-    The full bundle adds half to the CPU time of a short run (decision 28).
+    This saves time. Every Prefect client parses the CA bundle, even though the local server uses plain HTTP, and a flow
+    run creates twenty clients. With the full bundle, a short run needs 50% more CPU time (decision 28).
     """
     authority = directory / "authority.pem"
     if not authority.exists():

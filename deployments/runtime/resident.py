@@ -42,9 +42,9 @@ class ForkServer:
     Its event loop uses a single thread, which keeps forking safe.
 
     Args:
-        listener: the socket for flow runs; None if forking is unavailable.
-        services: some of `services.NAMES`.
-        logs: the directory for the services' logs; None for stderr.
+        listener: The socket on which requests for flow runs arrive, or None if forking is unavailable.
+        services: The names of the background services to run, from `services.NAMES`.
+        logs: The directory for the services' logs, or None to log to stderr.
     """
 
     def __init__(self, listener: socket.socket | None, services: Sequence[str], logs: Path | None) -> None:
@@ -145,7 +145,10 @@ def reexecute(listener: socket.socket | None) -> NoReturn:
 
 
 def main() -> int:
-    """Run the fork server or, with `--services-of`, the services as its plain child process."""
+    """Run the fork server, which starts flow runs quickly and hosts the background services.
+
+    With `--services-of`, run only the background services, as an ordinary child process of the fork server.
+    """
     parser = argparse.ArgumentParser(prog="python -m deployments.resident", description=__doc__)
     parser.add_argument("services", nargs="*", choices=[[], *NAMES], metavar="SERVICE", help=", ".join(NAMES))
     parser.add_argument("--home", type=Path, required=True, help="PREFECT_HOME of the workers whose runs are forked")

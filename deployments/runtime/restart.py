@@ -33,7 +33,8 @@ def keep_running(
         run: runs the supervised work, and returns the reason why it stopped.
         wait: like `threading.Event.wait`, sleeps for at most the given seconds and returns true on shutdown.
         log: receives one message for each restart.
-        delays: the shortest and longest delay. It doubles with each restart, until a run outlasts the longest.
+        delays: the shortest and longest delay. The delay before a restart doubles each time, and is reset when a run
+            lasts longer than the longest delay.
     """
     shortest, longest = delays
     delay = shortest

@@ -36,7 +36,9 @@ class _Abandoned(Exception):
 
 
 def change_secrets(names: Collection[str], stack_dir: Path, project: Path, report: Report) -> None:
-    """Rotate some of `bringup.SECRETS`; `project` is the directory with `.env`.
+    """Change the named passwords and keys of the embedded servers.
+
+    `names` are taken from `bringup.SECRETS`, and `project` is the directory that contains `.env`.
 
     Raises:
         StackError: a server did not restart, or the worker exited abnormally.

@@ -15,11 +15,11 @@ FILE = "services.json"
 
 @dataclass(frozen=True)
 class ServiceStatus:
-    """Whether a service is ready.
+    """Whether a background service is ready.
 
     Attributes:
-        problem: why it is not; empty if it is.
-        has_failed: waiting is unlikely to help.
+        problem: Why the service is not ready, or an empty string if it is ready.
+        has_failed: Whether the service has failed, so that waiting longer is unlikely to help.
     """
 
     problem: str = ""

@@ -128,7 +128,7 @@ class SupervisedService:
         keep_running(partial(self._run_once, stop), stop.wait, self._log, delays)
 
     def status(self) -> ServiceStatus:
-        """Say whether the service is ready. If it is not, its last message is the best explanation."""
+        """Return whether the service is ready. If it is not ready, its last log message is given as the reason."""
         service = self._service
         if service is not None and service.is_ready():
             return ServiceStatus()

@@ -41,7 +41,10 @@ def list_secrets(directory: Path) -> list[SecretStatus]:
 
 
 def choose_secrets(names: list[str], directory: Path) -> list[str]:
-    """Return the named secrets, or else all that the stack generated. Raises BadArgument for any other name."""
+    """Return the secrets to change: the named ones, or else all secrets that Tiering generated for its own servers.
+
+    Raises BadArgument if a name is not one of those generated secrets.
+    """
     to_rotate = names or [name for name in bringup.SECRETS if not _is_external(name, directory)]
     for name in to_rotate:
         if name not in bringup.SECRETS:
@@ -68,7 +71,7 @@ def choose_secrets(names: list[str], directory: Path) -> list[str]:
 
 
 def _is_external(name: str, directory: Path) -> bool:
-    """Return whether a secret is the user's, in the environment or a Secret block, rather than the stack's."""
+    """Return whether the user supplies a secret, in the environment or a Prefect Secret block, instead of Tiering."""
     if name == "prefect":
         return external.find_external(directory, ENV_FILE) is not None
     if name == "backup":

@@ -48,7 +48,10 @@ def spawn(*module: str, variables: Mapping[str, str] | None = None) -> int:
 
 
 def start_fork_server() -> int:
-    """Start the fork server and wait for its socket; a worker that started earlier would import everything itself."""
+    """Start the fork server, which preloads the code for flow runs, and wait until its socket exists.
+
+    If the Prefect worker started before that, it would have to import everything itself.
+    """
     prefect_home = Path(os.environ["PREFECT_HOME"])
     (prefect_home / SOCKET).unlink(missing_ok=True)
     pid = spawn("deployments.resident", "--home", str(prefect_home))
