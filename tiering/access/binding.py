@@ -53,7 +53,10 @@ class LoopBound(ABC):
         self._ready_loop = self._loop
 
     def _bind(self) -> None:
-        """Check the event loop and, after a fork, rebuild the client without waiting for it to connect."""
+        """Check that the client is used from its own event loop.
+
+        After a fork, rebuild the client for the new process, without waiting for it to connect.
+        """
         loop = asyncio.get_running_loop()
         if not self._is_inherited:
             if loop is not self._loop:

@@ -242,10 +242,11 @@ class DatasetDirectory:
         return await self.shape(dataset, seconds)
 
     async def live_columns(self, dataset: Dataset, shape: TableShape, seconds: float) -> Set[str]:
-        """Return the hot table's columns that the `live` views show correctly.
+        """Return the names of the hot table's columns that the dataset's `live` view shows correctly.
 
-        After an ALTER TABLE, the views keep their old columns until the next run. If columns were only appended, the
-        others are still correct. Only a complete answer is cached, so that the next read notices a refreshed view.
+        The view combines the hot and warm rows. After an ALTER TABLE, it keeps its old columns until Tiering next
+        refreshes it. If columns were only appended, the old columns are still correct. The answer is cached only if all
+        columns are correct, so that the next read notices a refreshed view.
         """
         if self._whole_views.get(dataset.name) == shape.signature:
             return shape.by_name.keys()

@@ -45,9 +45,10 @@ class Extra:
             raise errors.MissingExtra(operation, subject, cause, hint.strip())
 
     def module(self, name: str, *exports: str) -> Any:
-        """Return a module that is imported at the first use of an attribute, which may raise MissingExtra.
+        """Return a lazy proxy for a module, which imports the module when an attribute is first used.
 
-        A package imports its exports lazily. List those that are used, so that `load` imports them too.
+        That first use raises MissingExtra if this extra is not installed. If the module is a package that itself
+        imports names lazily, pass the names that you use, so that `load` imports them in advance too.
         """
         module = _DeferredModule(self, name, exports)
         _deferred_modules.append(module)

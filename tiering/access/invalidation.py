@@ -37,9 +37,10 @@ def row_key(dataset: str, key: Sequence[str], row: Row) -> Key:
 
 
 def affected_keys(dataset: Dataset, row: Row) -> list[Key]:
-    """Return the cache keys that a row invalidates, other than its own.
+    """Return the cache keys that become outdated when a row is written, apart from the row's own key.
 
-    Aggregates that are allowed to be stale (`summary:`, `sentiment:`) are excluded, or every bar would reload them.
+    Aggregates that are allowed to be stale (`summary:`, `sentiment:`) are excluded, because every new price bar would
+    otherwise force them to be reloaded.
     """
     symbol = str(row.get("symbol") or "")
     if dataset.name == "market_bars" and symbol:

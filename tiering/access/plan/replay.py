@@ -68,10 +68,10 @@ class PastRemoval:
 
 
 def find_conflict(origin: WriteOrigin, version: int, *, is_own: bool, is_old: bool) -> str:
-    """Return the reason why a journaled write must not be replayed, or an empty string if it is safe.
+    """Return why a buffered write from a crashed process must not be applied, or an empty string if it is safe.
 
     `version` is the row's current version. `is_own` means that an earlier journaled write created this version, and
-    `is_old` that the version is older than the journal's last flush.
+    `is_old` means that the version is older than the journal's last flush.
     """
     if version == ABSENT:
         return DELETED if origin.version else ""

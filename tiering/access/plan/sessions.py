@@ -48,14 +48,17 @@ def user_key(kind: str, user: str) -> str:
 
 
 def all_user_keys(user: str) -> list[str]:
-    """List all keys of a user, including the spellings of applications that do not use this library."""
+    """List all Redis keys of a user, including the key formats used by applications that bypass this client library."""
     untagged_keys = [f"{kind}:{spelling}" for kind in KINDS for spelling in (user, f"{{{user}}}")]
     return [user_key(kind, user) for kind in KINDS] + untagged_keys
 
 
 @dataclass(frozen=True, slots=True)
 class SessionRangeMove:
-    """The move of one user range and its slot between two masters. `load` is in the unit that was measured."""
+    """A planned move of one group of users, and its Redis Cluster slot, from one master to another.
+
+    `load` is the group's load, in whichever unit was measured.
+    """
 
     number: int
     slot: int
@@ -69,9 +72,9 @@ def plan_rebalance(
 ) -> tuple[SessionRangeMove, ...]:
     """Plan a small set of user ranges to move between Redis masters to balance their load.
 
-    The goal is that no master's load exceeds the mean by more than the fraction `tolerance`. Ranges are taken from the
-    ends of a master's blocks of consecutive ranges, preferably next to a block of the target, to keep blocks few and
-    long.
+    The goal is that no master's load exceeds the mean by more than the fraction `tolerance`. A user range is a group of
+    users that share one Redis Cluster slot. Each master should keep a few long blocks of consecutive ranges. Ranges are
+    therefore taken from the ends of such blocks, preferably next to a block of the receiving master.
 
     `owners` and `loads` give each range's master and load. `others` gives each master's load from slots that are not
     moved.

@@ -29,8 +29,9 @@ class PriceHour:
     """A symbol's last close in one hour, with its change and the matching sentiment.
 
     Attributes:
-        change: relative to the previous hour with a close, where 0.01 is one percent; None for the first hour.
-        score, posts: None and 0 if there is no sentiment for this hour.
+        change: The price change since the previous hour that has a close, where 0.01 is one percent. It is None for the
+            first hour.
+        score, posts: The sentiment score and the number of posts. They are None and 0 if the hour has no sentiment.
     """
 
     hour: datetime
@@ -72,7 +73,10 @@ def price_by_hour(
 
 
 def correlate_hours(hours: Sequence[PriceHour]) -> float | None:
-    """Return the Pearson correlation of score and change; None if there are too few pairs or one side is constant."""
+    """Return the Pearson correlation between the hourly sentiment scores and the hourly price changes.
+
+    Return None if too few hours have both values, or if either series is constant.
+    """
     pairs = [(hour.score, hour.change) for hour in hours if hour.score is not None and hour.change is not None]
     if len(pairs) < HOURS_MIN:
         return None

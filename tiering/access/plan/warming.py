@@ -103,7 +103,10 @@ def closed_reason(market: str, sessions: TradingHours | None, now: datetime) -> 
 
 
 def mode_at(market: str, now: datetime) -> Mode:
-    """Return the mode that was last due at the exchange, or PRE_MARKET before the first one of the day."""
+    """Return the kind of cache warming run that was most recently due today at a market's exchange.
+
+    Before the day's first run is due, return PRE_MARKET.
+    """
     local_time = now.astimezone(ZONES.get(market, UTC)).time()
     return max(
         (mode for mode, hour in HOURS.items() if hour <= local_time), key=HOURS.__getitem__, default=Mode.PRE_MARKET
@@ -111,7 +114,10 @@ def mode_at(market: str, now: datetime) -> Mode:
 
 
 def days_to_warm(mode: Mode, market: str, sessions: TradingHours | None, now: datetime) -> tuple[date, ...]:
-    """List the dates whose keys a mode loads: today, and possibly the previous trading day, if that is known."""
+    """List the dates for which a cache warming run loads keys.
+
+    These are today and, depending on `mode`, the previous trading day if it is known.
+    """
     today = local_date(market, now)
     if sessions is not None and not sessions.covers(today):
         return (today,)
@@ -171,7 +177,10 @@ def popular_symbols(interest: MarketInterest, *, is_active_only: bool = False) -
 
 
 def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: MarketInterest) -> Iterator[WantedKey]:
-    """List the keys that a mode may load. `choose_candidates` decides which of them are worth their memory."""
+    """List the cache keys that a warming run of this mode may load.
+
+    `choose_candidates` later decides which of these keys are worth their memory.
+    """
     load = LOADS[mode]
     for symbol, daily_reads, reason in popular_symbols(interest, is_active_only=load.is_active_only):
         for kind in load.kinds:
@@ -190,7 +199,10 @@ def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: MarketI
 def _parts_after_symbol(
     kind: str, market: str, days: Sequence[date], interest: MarketInterest
 ) -> Iterable[tuple[str, ...]]:
-    """List the parts that follow the symbol in keys of a kind; none for kinds without a symbol."""
+    """List the possible key parts that follow the stock symbol in one kind of cache key.
+
+    The list is empty if keys of this kind contain no symbol.
+    """
     if kind in ("price", "volume"):
         return [()]
     if kind == "quote":
@@ -223,7 +235,10 @@ class WarmingCandidate:
 
     @property
     def label(self) -> str:
-        """The key for reports. User IDs are omitted, because an erasure does not search reports."""
+        """The cache key as shown in reports.
+
+        User IDs are left out, because erasing a user's data does not clean up reports.
+        """
         return f"{self.kind} of a user" if self.kind in USER_KINDS else self.key
 
 
@@ -252,10 +267,11 @@ def read_probability(reads: float, seconds: float) -> float:
 
 
 def free_bytes(used_bytes: int, limit_bytes: int, cold_share: float) -> int:
-    """Return how many bytes a server can take without evicting entries that are read more than the new ones.
+    """Return how many bytes cache warming can add to a Redis server without evicting more useful entries.
 
-    Without a `maxmemory` (`limit_bytes` 0), only the run's budget applies. `cold_share` is the fraction of memory that
-    is idle and evicted first. It is an estimate, so only half of it counts.
+    If the server has no `maxmemory`, `limit_bytes` is 0 and only the warming run's own budget limits it. `cold_share`
+    is the estimated fraction of memory that holds idle entries, which Redis evicts first. Because it is only an
+    estimate, half of that memory is counted as free.
     """
     if not limit_bytes:
         return UNLIMITED
@@ -266,9 +282,9 @@ def free_bytes(used_bytes: int, limit_bytes: int, cold_share: float) -> int:
 def choose_candidates(
     candidates: Iterable[WarmingCandidate], capacity: Mapping[str, int], budget: int, sizes: Mapping[str, float]
 ) -> tuple[list[WarmingChoice], list[WarmingChoice]]:
-    """Split candidates into those to load, by expected hits per byte, and those to skip.
+    """Split the candidate cache keys into keys to load and keys to skip, preferring the most expected hits per byte.
 
-    `capacity` maps each server to its free bytes, and `sizes` each measured kind to its mean entry size.
+    `capacity` maps each server to its free bytes, and `sizes` maps each measured kind of key to its mean entry size.
     """
     choices = [
         WarmingChoice(candidate, candidate.size_bytes or _estimate_size(candidate.kind, sizes))
@@ -298,18 +314,22 @@ def _estimate_size(kind: str, sizes: Mapping[str, float]) -> int:
 
 
 def mean_sizes(measured: Mapping[str, Sequence[int]]) -> dict[str, float]:
-    """Return each kind's mean measured size, or its assumed size if it was tried but had no values."""
+    """Return the mean size of a cache entry for each kind of key, from the measured entries.
+
+    If loading a kind of key produced no values to measure, its assumed default size is used.
+    """
     return {kind: fmean(sizes) if sizes else _estimate_size(kind, {}) for kind, sizes in measured.items()}
 
 
 def next_round(
     choices: Sequence[WarmingChoice], budget: int, sizes: Mapping[str, float], count: int
 ) -> list[WarmingChoice]:
-    """Return the next batch of keys to load, from the start of `choices`.
+    """Return the next batch of keys for cache warming to load, from the start of `choices`.
 
     After the batch is loaded and measured, the caller runs `choose_candidates` again.
 
-    A batch adds at most half of the budget, in case sizes were underestimated. Unmeasured kinds go first, one key each.
+    A batch adds at most half of the budget, in case sizes were underestimated. If the entry size of some kinds of key
+    is not in `sizes` yet, the batch contains one key of each such kind, so that it can be measured.
     """
     unmeasured: dict[str, WarmingChoice] = {}
     for choice in choices:

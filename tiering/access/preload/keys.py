@@ -68,7 +68,10 @@ def symbol_of(habit: str) -> str:
 
 
 def mean_ttl_seconds(kind: Kind, is_over: bool, sessions: TradingHours, now: datetime) -> float:
-    """Return the mean TTL of an entry loaded now. Trading hours do not shorten the TTL of a past day's entry."""
+    """Return the mean TTL, in seconds, of a cache entry of this kind that is loaded now.
+
+    `is_over` says that the entry is about a past day, in which case trading hours do not shorten its TTL.
+    """
     by_session = kind.by_session and not is_over
     return time_to_live(kind.seconds, sessions if by_session else None, now) * (1 - JITTER / 2)
 

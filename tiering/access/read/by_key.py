@@ -197,7 +197,10 @@ class KeyReader:
         await self._cache.forget(key.text)
 
     async def load_directly(self, dataset: str, load: Load, budget: float | None) -> dict[str, Any] | None:
-        """Load a row that has no unique cache key from the database. The timeout defaults to `Budgets.warm`."""
+        """Load a row from the database without using the cache, because the row has no unique cache key.
+
+        The timeout defaults to `Budgets.warm`.
+        """
         seconds = budget or self._budgets.warm
         try:
             async with FairTimeout(seconds):
@@ -297,7 +300,10 @@ class KeyReader:
         return Answer(uncached.value.copy(), "database")
 
     def _answer_from(self, key: Key, load: Load, entry: CacheEntry) -> Answer | None:
-        """Answer from a fresh entry, or from a stale one and start its refresh. Return None otherwise."""
+        """Return the value of a cache entry that is fresh or stale, and otherwise None.
+
+        For a stale entry, a refresh is also started.
+        """
         now = time.time()
         if entry.header and entry.fresh_until > now:
             return Answer(decode(entry.payload) if entry.state == VALUE else None, "cache")

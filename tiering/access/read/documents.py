@@ -214,7 +214,8 @@ class DocumentReader:
 
         With a limit, fetch enough documents to include every tie at the last timestamp.
 
-        The server sorts by time alone, which its indexes provide. It can do so only if all times are BSON dates.
+        The server sorts by time alone, which its indexes provide. That sort is possible only if all times are BSON
+        dates.
         """
         dataset = read.dataset
         request = read.request

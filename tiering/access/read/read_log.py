@@ -37,7 +37,8 @@ _reader: ContextVar[str | None] = ContextVar("reader", default="")
 def reading_as(user_id: str | None) -> Iterator[None]:
     """Attribute the reads in a `with` block to a user. Other reads are attributed to one anonymous reader.
 
-    None excludes the reads from the log. Warming uses it, or the model would learn from its own predictions.
+    If `user_id` is None, the reads are not logged. Cache warming passes None, because the prediction model would
+    otherwise learn from its own predictions.
     """
     token = _reader.set(user_id)
     try:

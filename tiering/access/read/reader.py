@@ -193,7 +193,8 @@ class RangeReader:
 def _choose_timeout(budget: float | None, default: float, lake: Lake) -> float:
     """Return the timeout of a read: `budget` if given, and otherwise `default`.
 
-    A direct read gets at least `default`, because loading after a cache miss continues when its caller times out.
+    A direct read gets at least `default`. Such a read fills the cache after a miss, and should continue even if its
+    caller has timed out.
     """
     if budget and lake == "direct":
         return max(budget, default)

@@ -88,7 +88,8 @@ class SharedLoad:
     def publish(self, value: Any) -> None:
         """Give the value to the callers that arrived before the query, and stop accepting new callers.
 
-        The following check that the value is current would not cover callers that arrive later.
+        The next step checks that the value is still current, and that check would not be valid for callers that arrive
+        after it has begun.
         """
         self.is_joinable = False
         if not self.loaded.done():
@@ -206,7 +207,10 @@ class SharedLoads:
     # -- finished loads ------------------------------------------------------------------------------------
 
     def _keep_result(self, name: str, shared: SharedLoad) -> None:
-        """Keep an uncached result for callers that arrived before its query but join late."""
+        """Briefly keep the result of a finished database query that was not stored in Redis.
+
+        Callers that arrived before the query was sent, but ask for its result only afterwards, can then still use it.
+        """
         loop = asyncio.get_running_loop()
         self._finished[name] = shared
         self._finished_order.append((loop.time(), name, shared))

@@ -213,7 +213,7 @@ class AsyncPostgres:
 
     @staticmethod
     def _terminate(connection: AsyncConnection) -> None:
-        """Terminate a connection in an unknown state. A cancel request could hang for the same reason."""
+        """Close a connection whose state is unknown, without sending a cancel request, which could hang as well."""
         if connection is not None:
             with contextlib.suppress(asyncpg.InterfaceError):
                 connection.terminate()

@@ -170,7 +170,7 @@ class WarmingRun:
         return warming.next_round(to_load, self.budget - self.added, warming.mean_sizes(self.measured), KEYS_PER_ROUND)
 
     def record_entry(self, candidate: WarmingCandidate, entry: CacheEntryInfo) -> None:
-        """Mark a candidate as processed, and charge its measured entry size to the run's memory budget."""
+        """Mark a cache key as processed, and charge its entry's size to the warming run's memory budget."""
         del self.todo[candidate.key]
         added_bytes = entry.size_bytes - candidate.size_bytes
         self.added += added_bytes

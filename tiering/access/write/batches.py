@@ -34,7 +34,10 @@ class WriteBatch:
     created_at: float = field(default_factory=time.monotonic)
 
     def lookup_seconds(self, now: float) -> float:
-        """Return the timeout for looking up the rows' versions, less the time spent behind earlier batches."""
+        """Return the timeout for looking up the current database versions of this batch's rows.
+
+        The time that the batch has spent waiting for earlier batches is deducted.
+        """
         seconds = min(self.budget / 2, LOOKUP_SECONDS_MAX)
         return max(self.created_at + seconds - now, seconds / 10)
 

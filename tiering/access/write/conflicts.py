@@ -79,9 +79,10 @@ class ConflictFinder:
     async def _accept_successors(
         self, record: JournalRecord, versions: Sequence[int], problems: dict[int, str]
     ) -> None:
-        """Remove a write from `problems` if the record has an earlier, conflict-free write of the same stored row.
+        """Clear the conflict of a buffered write if an earlier write to the same stored row has no conflict.
 
-        Such a write may have recorded the version of a flush that the database has since lost.
+        Both writes must be in `record`. The later write may only seem to conflict, because it recorded a row version
+        from a flush that the database has since lost. Cleared writes are removed from `problems`.
         """
         accepted: set[object] = set()
         for place, identity in enumerate(await self._versions.identify(record, LOOKUP_SECONDS)):
@@ -93,7 +94,8 @@ class ConflictFinder:
     async def _find_removed(self, dataset: Dataset, record: JournalRecord) -> dict[int, str]:
         """Find conflicts of rows that are absent from the hot tier, both now and when they were written.
 
-        Their versions prove nothing: a newer row may have been written meanwhile, and then moved or deleted.
+        Comparing row versions cannot detect these conflicts, because a newer row may have been written meanwhile, and
+        then moved or deleted.
         """
         since = min(origin.written_at for origin in record.origins)
         times = list(_row_times(dataset, record))

@@ -100,7 +100,10 @@ class RejectedRows:
         self._has_warned = False
 
     async def erased_since(self, since: float) -> ErasedPeople:
-        """Return the people erased after a time. Without the privilege, log an error once and return nobody."""
+        """Return the people whose data was erased after the time `since`.
+
+        If the database role may not read the erasure records, log an error once, and return an empty result.
+        """
         try:
             return await erased_since(self._ledger, since, LEDGER_SECONDS)
         except errors.AccessDenied as exc:

@@ -99,7 +99,7 @@ def _read_records(journal: WriteJournal, position: int) -> tuple[list[JournalRec
 async def _expect_own_rows(
     versions: RowVersions, flushed: Sequence[JournalRecord], pending: Sequence[JournalRecord]
 ) -> None:
-    """Set the expected version to OWN_ROW for pending rows that an earlier record of the journal has written.
+    """Mark the unflushed rows that an earlier record of the same journal has written, by expecting the version OWN_ROW.
 
     When they were journaled, such rows were absent only because that record had not been flushed yet.
     """

@@ -19,13 +19,14 @@ def distinct_keys(shape: TableShape, rows: Sequence[Row]) -> list[Key] | None:
 
 
 def group_by_columns(dataset: Dataset, shape: TableShape, rows: Sequence[Row]) -> list[Sequence[Row]]:
-    """Group rows by the columns that they name, so that no row sets a column that it omits.
+    """Group rows by the set of columns that they contain, so that an upsert never sets a column that a row omits.
 
-    Rows of one key are combined first, so the order of the groups does not matter. If the keys cannot be compared
-    here, or a row may refer to another, only neighbours are grouped.
+    Rows with the same primary key are first combined into one row, so the order of the groups does not matter. If only
+    PostgreSQL can compare the keys, or if the table has a foreign key to itself, the order is kept and only consecutive
+    rows are grouped.
 
     Raises:
-        PermanentError: a row lacks its key.
+        PermanentError: A row lacks a primary key value.
     """
     first_columns = rows[0].keys()
     if all(row.keys() == first_columns for row in rows):

@@ -168,7 +168,8 @@ class ReadHabits:
     def features(self, slot: int, is_open: bool, life: Ints) -> Floats:
         """Return one row of FEATURES per key, at the start of `slot`. Earlier slots must have been recorded.
 
-        `is_open` is whether the exchange trades today, and `life` each key's TTL in slots if it were loaded now.
+        A slot is a ten-minute period of the day. `is_open` says whether the exchange trades today. `life` gives each
+        key's TTL, in slots, if the key were loaded now.
         """
         lately, long = self.profile[:, int(is_open)]
         sums = np.cumsum(long[slot : slot + LIVES_MAX], axis=0)
@@ -194,7 +195,7 @@ class ReadHabits:
         return arrival.astype(np.float32), self._is_here.astype(np.float32)
 
     def _expected_readers(self, slot: int, life: Ints) -> Floats:
-        """Return each key's expected number of readers who arrive or return, and read it, within its TTL."""
+        """Estimate, for each cache key, how many new or returning readers will read it before its TTL ends."""
         first, returns = self.arrivals
         expected_reads = np.zeros(len(life), np.float32)
         not_arrived = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)

@@ -119,7 +119,7 @@ def may_be_read(features: Floats) -> Flags:
 
 
 def is_likely_expired(features: Floats) -> Flags:
-    """Select the rows whose keys have probably expired. Loading a cached key gains nothing."""
+    """Select the rows of `features` whose cache keys have probably expired. Only those keys are worth preloading."""
     is_expired: Flags = features[:, RECENCY] > features[:, LIFE]
     return is_expired
 

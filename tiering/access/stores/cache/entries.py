@@ -211,7 +211,11 @@ ABSENT = CacheEntry(b"")
 
 
 def unpack_entry(raw: bytes | None, stamp: bytes) -> CacheEntry:
-    """Parse a key's bytes into a CacheEntry. A value whose stamp differs from `stamp` is marked as expired."""
+    """Parse the bytes stored under a Redis key into a CacheEntry.
+
+    `stamp` identifies the current Redis process and cache epoch. A value stored under another stamp is marked as
+    expired.
+    """
     if raw is None:
         return ABSENT
     state = raw[:1]

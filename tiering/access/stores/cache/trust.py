@@ -62,15 +62,20 @@ class CacheTrust:
         self.confirmed_at = float("-inf")
 
     def allows(self, now: float) -> bool:
-        """Return whether the cache is trusted at a monotonic time. One comparison, because every read calls it."""
+        """Return whether the cache may be used at the monotonic time `now`.
+
+        This is a single comparison, because every read calls it.
+        """
         return now < self._may_use_until
 
     async def confirm(self, began: float) -> bool:
-        """Return whether a caller that arrived at `began` may use the cache. Polls if the confirmation has expired.
+        """Return whether a caller that arrived at the time `began` may use the Redis cache.
 
-        It can expire while this process is busy. A confirmation remains valid for callers that arrived before it,
-        however late it is processed, because the cache was correct at that moment.
-        Returns False immediately if the database is unreachable or the cache is distrusted.
+        The client may use the cache only for a short time after PostgreSQL has confirmed that the cache is valid. If
+        that confirmation has expired, as it can while this process is busy, this method asks PostgreSQL again. A caller
+        that arrived before a confirmation can always rely on it, however late the caller is served, because the cache
+        was correct at that moment. Return False immediately if the database is unreachable, or the cache is known to be
+        invalid.
         """
         while not self.allows(time.monotonic()):
             if self.confirmed_at >= began:
