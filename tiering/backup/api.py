@@ -347,9 +347,9 @@ def take_if_changed(
 ) -> Backup | None:
     """Back up the application data or the configuration, or return None if nothing has changed.
 
-    If Tiering only tracks the backups of a pgBackRest stanza, return the stanza's newest backup unless that is already
-    in the catalogue. With `proof`, return it even then if it has no check result, for example after an outage or a
-    kill.
+    For PostgreSQL, this applies only if Tiering tracks backups that pgBackRest takes on its own. The newest pgBackRest
+    backup is then returned, unless Tiering has already recorded it. With `proof`, an already recorded backup is also
+    returned if it has not been checked yet, for example because an earlier check was interrupted.
 
     Raises:
         PermanentError: the source does not exist, or changes to this store cannot be detected without a backup.

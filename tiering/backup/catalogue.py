@@ -243,8 +243,8 @@ class Catalogue:
         """Record the outcome of the backup check that runs inside the `with` block.
 
         On success, record `state` and the details that the block added to the yielded dict. On an error, record FAILED,
-        unless the error does not prove that the backup is bad (`verdicts.py`). Even then, a failed test restore stops
-        the backup from counting as recoverable.
+        unless the error does not prove that the backup is bad (`verdicts.py`). Even if the backup is not marked FAILED,
+        a failed test restore stops the backup from counting as recoverable.
         """
         started_at = time.monotonic()
         details = dict[str, object]()

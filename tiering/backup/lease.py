@@ -142,18 +142,18 @@ def hold_lease(
     outage_max: timedelta = timedelta(),
     renewals_max: int = 1,
 ) -> Iterator[BackupLease]:
-    """Acquire the lease on `subject`, renew it in a thread, and release it on exit.
+    """Hold an expiring lock (a lease) on `subject` during the block, renewing it in a background thread.
 
     Old renewal records are deleted `renewals_max` at a time, because a deletion takes three requests.
 
-    With `awaits_expiry`, a lease that is held is refused only once its holder has renewed it, and so is known to be
-    alive. That wait lasts at most `expires_after`.
+    With `awaits_expiry`, an existing lease does not cause an error right away. The call waits up to `expires_after`,
+    and fails only if the holder renews the lease, which shows that the holder is alive.
 
-    A holder cannot renew while it waits out an outage of the bucket, for up to `outage_max`. A lease that expired so
-    recently is taken over only after its holder has had time to renew it.
+    A live holder cannot renew its lease during an outage of the bucket, which it waits out for up to `outage_max`. If a
+    lease expired less than `outage_max` ago, its holder is therefore given time to renew it before it is taken over.
 
     Raises:
-        LeaseHeld: another process holds it and has renewed it within `expires_after`.
+        LeaseHeld: another process holds the lease and has renewed it within `expires_after`.
     """
     epochs = EpochLog(records, subject, _HINT)
     if awaits_expiry:
@@ -178,8 +178,9 @@ def retry_when_released(
 ) -> Result:
     """Run `work`, waiting and retrying whenever it fails because the lease on `subject` is held.
 
-    The wait is not inside `hold_lease`, because a backup has read its start time by then. Restores choose a backup by
-    that time, so it must be read again after the wait.
+    The waiting cannot happen inside `hold_lease`, because a backup has already read its start time when it calls that
+    function. Restores choose a backup by its start time, so `work` must run from the beginning, and read the time
+    again, after the wait.
 
     Raises:
         NoProgress: the lease was not free within `wait_max`.

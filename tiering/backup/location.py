@@ -140,10 +140,11 @@ def copy_backups(
 
 
 def _ordered_batches(stats: Sequence[ObjectStat]) -> Iterator[list[ObjectStat]]:
-    """Group objects into batches, so that the archives of one server are copied in the order in which they were stored.
+    """Group backup objects into batches, so that each server's archive is copied in the order in which it was written.
 
-    A bucket gives each copy a new time, and those times decide which of a server's histories is the newest. The first
-    three parts of a key name the kind of object, the store and the server.
+    The order matters because the destination gives each copy a new modification time, and a restore uses those times to
+    decide which of a server's histories is the newest. The first three parts of a key name the kind of object, the
+    store and the server.
     """
     ordered = sorted(stats, key=lambda stat: (stat.key.split("/")[:-1][:3], stat.modified_at))
     return (list(batch) for _, batch in groupby(ordered, key=lambda stat: stat.key.split("/")[:-1][:5]))

@@ -51,7 +51,8 @@ def is_inconclusive(error: errors.TieringError) -> bool:
 def puts_in_doubt(error: errors.TieringError) -> bool:
     """Return whether a test restore's error might also occur in a real recovery, even from another backup.
 
-    This is true unless the backup could not be read. Damaged or missing bytes affect only that one backup.
+    The result is False only if the backup could not be read, because damaged or missing bytes affect only that one
+    backup.
     """
     unread = (errors.CorruptCopy, errors.NotFound, errors.KeyMissing, errors.InDeepArchive, errors.NotOwner)
     return not isinstance(error, unread) or find_shortage(error) is not None

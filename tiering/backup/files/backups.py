@@ -191,10 +191,10 @@ class ApplicationDataBackups(FileBackups):
 
 
 class ConfigurationBackups(FileBackups):
-    """The snapshots of the project's configuration files, the servers' settings and the database schemas.
+    """Backs up and restores the project's configuration files, the servers' settings and the database schemas.
 
-    They include the effective settings, so that a recovery has the logins, but never the backup key or the credentials
-    of a separate backup location (decision 39). Passwords in server settings are redacted.
+    The backups include the effective settings, so that a recovery has the logins. They never include the backup key or
+    the credentials of a separate backup location (decision 39). Passwords in server settings are redacted.
     """
 
     store = StoreName.CONFIGURATION
@@ -244,7 +244,8 @@ def collect_configuration(
     settings and schemas.
 
     Raises:
-        StoreUnavailable: a server is unreachable. A part that Redis refuses is only left out, and named.
+        StoreUnavailable: a server is unreachable. If Redis refuses to show some settings, that is not an error. They
+            are left out, and listed as missing.
     """
     files = {path for pattern in CONFIGURATION_FILES for path in root.glob(pattern) if path.is_file()}
     trees = {f"project/{path.relative_to(root).as_posix()}": path for path in sorted(files)}

@@ -160,10 +160,11 @@ class MongoBackups(StoreBackups):
         return self.restore(RestoreRequest(self._recovery_target(at), place, at, is_approved))
 
     def _recovery_target(self, at: datetime) -> str:
-        """Convert a time to a recovery target.
+        """Convert the time `at` to the target of a MongoDB restore, which is either an oplog position or a timestamp.
 
-        The exact end of a backup becomes the backup's oplog position, which is reachable without an archive. A later
-        time also becomes that position if the backup has no oplog, as for any store without PITR.
+        If `at` is exactly the end of a backup, the target is that backup's oplog position, which can be reached without
+        the archived oplog. If the last backup before `at` has no oplog, the target is also that backup's position,
+        because no later state can be restored.
         """
         backups = [entry.backup for entry in self.catalogue.usable_entries(self.store, self.source)]
         earlier_backups = [backup for backup in reversed(backups) if consistent_at(backup) <= at]
@@ -203,7 +204,8 @@ class MongoBackups(StoreBackups):
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
         """Report a defect if the number of documents has changed since the restore.
 
-        A restart of the temporary server would have resumed TTL deletions.
+        The count can change if the temporary server was restarted, because a restart turns MongoDB's TTL deletions back
+        on.
         """
         with MongoServer(restored.url, "restored MongoDB") as server:
             collections = [shape.namespace for shape in read_inventory(server).shapes if shape.kind == "collection"]
@@ -315,7 +317,7 @@ class MongoBackups(StoreBackups):
 
 
 def find_empty_mongo_sources(settings: Settings, catalogue: Catalogue) -> list[str]:
-    """List the reachable MongoDB servers that are new replica sets, and still lack their backed-up data."""
+    """List the reachable MongoDB servers that are new replica sets and do not have the backed-up data yet."""
     sources = []
     for source, url in sources_of(settings, StoreName.MONGODB).items():
         with suppress(TieringError), MongoServer(url, source) as server:

@@ -188,7 +188,7 @@ def assign_incarnation(server: MongoServer, now: datetime) -> OplogHistoryId:
 
 
 def is_awaiting_restore(catalogue: Catalogue, server: MongoServer, source: str) -> bool:
-    """Return whether a server is a new replica set that started without the data of the backups. Read-only."""
+    """Return whether a MongoDB server is a new replica set that lacks the backed-up data. This function only reads."""
     incarnation = server.incarnation()
     if incarnation and incarnation.name != AWAITS_RESTORE:
         return False

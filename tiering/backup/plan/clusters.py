@@ -90,10 +90,14 @@ class ArchivedClusters:
         return "; ".join(map(str, self.all))
 
     def state_of(self, cluster: ArchivedCluster) -> str:
-        """Classify a cluster relative to the production cluster.
+        """Classify a PostgreSQL cluster by how it relates to the production cluster.
 
-        The result is `primary`, `former` (began before the primary), `stray` (the primary outlasted it) or
-        `unconfirmed` (may have replaced the primary).
+        The result is one of:
+
+        - `primary`: it is the production cluster.
+        - `former`: it began before the production cluster.
+        - `stray`: it began later, but the production cluster outlasted it.
+        - `unconfirmed`: it may have replaced the production cluster.
         """
         primary = self._primary
         if cluster == primary:

@@ -10,8 +10,8 @@ class CollationChange:
     """A collation that may now sort differently than when its indexes were built. All names are quoted for SQL.
 
     Attributes:
-        collation: empty for the database's default collation.
-        indexes: those to rebuild; None if any index of the database may use the collation.
+        collation: The collation's name, or an empty string for the database's default collation.
+        indexes: The indexes to rebuild, or None if any index of the database may use the collation.
     """
 
     database: str

@@ -39,7 +39,7 @@ def assume_bad(entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry]:
 
 
 def assume_good(entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry]:
-    """Return the entries with failed test restores counted as PROVEN, as if only the test server was at fault.
+    """Return the backups, counting those with a failed test restore as passed, as if the test server was at fault.
 
     Backups whose state is FAILED are unchanged.
     """

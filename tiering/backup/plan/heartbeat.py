@@ -94,8 +94,8 @@ def find_chain_breaks(beats: Sequence[Beat]) -> list[Interval]:
 def find_foreign_beat(beats: Sequence[Beat], history: Sequence[Beat]) -> Beat | None:
     """Return the first heartbeat that contradicts `history`, the heartbeats of a later restore, or None.
 
-    A heartbeat contradicts the history if that has a different heartbeat with the same number, or was on another chain
-    at that time.
+    Heartbeats are numbered, hash-chained records that Tiering writes every second. A heartbeat contradicts `history` if
+    `history` has a different heartbeat with the same number, or was on another hash chain at that time.
     """
     by_number = {(beat.chain, beat.seq): beat for beat in history}
     begins = {beat.chain: beat.at for beat in reversed(history)}

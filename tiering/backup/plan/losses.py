@@ -107,10 +107,11 @@ def estimate_rows(tables: Iterable[TableStatistics]) -> tuple[int, int]:
 def find_losses(
     entries: Sequence[CatalogueEntry], main_parts: Collection[str], moved_since: Callable[[datetime], int]
 ) -> list[ContentLoss]:
-    """Find where a source lost more than half of its data between backups. `entries` are oldest first.
+    """Find the pairs of backups between which a server or directory lost more than half of its data.
 
-    `main_parts` are the databases or buckets that are also counted apart from the rest, so that a large neighbor does
-    not hide their loss. `moved_since` returns how much Tiering's own moves and cleanups may have removed since a time.
+    `entries` are the backups, oldest first. `main_parts` names databases or buckets that are also checked on their own,
+    so that another, larger database or bucket cannot hide their loss. `moved_since` returns how much Tiering's own
+    moves and cleanups may have removed since a time.
     """
     losses: dict[str, ContentLoss] = {}
     baselines: list[Backup] = []

@@ -10,8 +10,8 @@ PHYSICAL_VERSION_MIN = 15
 def find_physical_obstacle(facts: PostgresFacts) -> str | None:
     """Return why physical backups are impossible, or None.
 
-    A temporary condition, such as a lack of WAL senders, is no obstacle: it must not switch a source to logical
-    backups.
+    A temporary condition, such as a lack of WAL senders, does not count, because it must not make Tiering switch the
+    server to pg_dump backups.
     """
     is_denied = "pg_hba.conf" in facts.replication
     # Neon has no data directory to copy, whatever the role may do. A self-hosted Supabase has one.

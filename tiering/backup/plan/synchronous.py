@@ -28,9 +28,10 @@ def is_named_standby(standby_names: str, application_name: str) -> bool:
 def may_report_flush(standby_names: str, application_name: str) -> bool:
     """Return whether the archiver can report a flush position without being mistaken for a synchronous standby.
 
-    Such a mistake would release commits that wait for a real standby. Reporting is safe if the setting is empty, or
-    explicitly lists the archiver.
+    If PostgreSQL made that mistake, it would acknowledge commits that should wait for a real standby. Reporting is safe
+    if the setting is empty, or explicitly lists the archiver.
 
-    A list of other names is not safe either: if it became `*`, the position that was already reported would count.
+    It is not safe if the setting lists only other names, because the setting could change to `*`, and a position that
+    was reported earlier would then count.
     """
     return not standby_names.strip() or is_named_standby(standby_names, application_name)

@@ -73,7 +73,7 @@ class Timeline:
 
     @property
     def parent(self) -> str:
-        """The timeline from which it forked; empty if there is none, or it is unknown."""
+        """The timeline from which this timeline forked, or an empty string if there is none or it is unknown."""
         return self.ancestors[-1] if self.ancestors else ""
 
     def __str__(self) -> str:

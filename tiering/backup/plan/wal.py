@@ -195,10 +195,11 @@ def resume_lsn(ranges: Sequence[LogRange], wal_range: WalRange, restart: int, se
     """Return the LSN at which to resume streaming a timeline without leaving a gap.
 
     Args:
-        ranges: the archived ranges.
-        wal_range: the timeline and its range.
+        ranges: The WAL ranges that are already archived.
+        wal_range: The timeline to stream, and its range of LSNs.
         restart: the slot's restart LSN, from which the server is certain to have WAL.
-        segment_bytes: the segment size. A segment is read from its first page, so a new range must start there.
+        segment_bytes: The WAL segment size. Streaming that does not continue an archived range must start at the
+            beginning of a segment, because a segment is read from its first page.
     """
     spans = merge_spans(ranges).get(wal_range.timeline, ())
     if not spans:
@@ -287,7 +288,10 @@ def consistent_at(backup: Backup) -> datetime:
 
 
 def bases_before(bases: Sequence[Backup], target: RecoveryTarget) -> list[Backup]:
-    """Exclude the backups that ended after a time target, because they contain later commits."""
+    """Return the base backups that can be used for a recovery target.
+
+    If the target is a time, backups that ended after it are excluded, because they contain later commits.
+    """
     return [base for base in bases if target.at is None or consistent_at(base) <= target.at]
 
 
@@ -332,7 +336,7 @@ def target_too_early_error(bases: Sequence[Backup], target: RecoveryTarget) -> N
 def bases_of_window(bases: Sequence[Backup], window_start: datetime) -> list[Backup]:
     """Return the base backups in the PITR window, plus the last backup before it. `bases` is newest first.
 
-    Older bases are omitted, because retention deletes the WAL between them.
+    Older base backups are omitted, because retention deletes the WAL between them.
     """
     kept = []
     for base in bases:

@@ -198,7 +198,10 @@ class PgBackRestBackups(PostgresBackups):
         raise errors.NotFound("verify", backup.backup_id, cause, "To list the backups, run `pgbackrest info`.")
 
     def _open_recent_archive(self, timeline: int) -> RepositoryArchive:
-        """List the WAL since a timeline's newest backup. The whole archive may have over 100,000 files."""
+        """List the WAL in pgBackRest's archive since a timeline's newest backup.
+
+        The whole archive is not listed, because it may have over 100,000 files.
+        """
         newest = newest_backup(self.catalogue, self.source)
         archive = RepositoryArchive(self.catalogue, newest, timeline, lsn_number(newest.begins))
         bases = _list_bases(archive)

@@ -122,13 +122,14 @@ def restore_keys(
 ) -> int:
     """Copy the unexpired keys of a backup into a running server or cluster, and return the resulting key count.
 
-    Cache entries are left out, and a session never replaces one that the destination has.
-    After an error or Ctrl-C, the destination's keys get their earlier values back. After a crash, it can be run
-    again with `is_approved`.
+    Cache entries are left out, and a session from the backup never replaces a session that already exists in the
+    destination. After an error or Ctrl-C, the destination's keys get their earlier values back. After a crash, the
+    restore can be run again with `is_approved`.
 
     Raises:
         HeldError: the destination has keys, and replacing them was not approved; nothing was written.
-        VerificationError: as `open_loaded_backup`, or the destination's key count is wrong afterwards.
+        VerificationError: the backup fails the checks of `open_loaded_backup`, or the destination's key count is wrong
+            afterwards.
     """
     keys_before = count_keys(into)
     if keys_before and not is_approved:

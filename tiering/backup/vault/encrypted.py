@@ -166,8 +166,9 @@ class Vault:
 
         Args:
             prefix: the prefix of the parts' names.
-            stream: is read into a small pool of reused buffers.
-            filter_block: receives every block in order while the next is being read, and returns the part to store.
+            stream: the data to store, which is read into a small pool of reused buffers.
+            filter_block: a function that is called with each block in order, while the next block is being read. It
+                returns the bytes of that block to store.
         """
         parts: list[StoredObject] = []
         uploads: deque[Future[StoredObject]] = deque()
@@ -255,7 +256,10 @@ class Vault:
         return iter(lambda: self.transfer.run(read_next), None)
 
     def discard(self, names: Sequence[str]) -> None:
-        """Delete objects. Those under Object Lock remain until a later run finds their lock expired."""
+        """Delete objects from the backup repository.
+
+        An object that S3 Object Lock protects remains until a later run finds that its lock has expired.
+        """
         with suppress(ObjectLocked):
             self.transfer.run(lambda: self._objects.delete(names))
 

@@ -50,9 +50,10 @@ class RateLimit:
 
 
 class Transfer:
-    """The retries and rate limits of one backup or restore. The defaults neither wait nor limit. Thread-safe.
+    """Retries and rate-limits the object store requests of one backup or restore. Thread-safe.
 
-    Create it on the step's own thread: Prefect finds the run of a log line in that thread's context.
+    By default, nothing is retried and the rate is unlimited. Create this object in the thread that runs the backup or
+    restore step, because Prefect uses that thread's context to assign log lines to a run.
     """
 
     def __init__(

@@ -93,7 +93,10 @@ def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> boo
 
 
 def _find_cluster_backup(catalogue: Catalogue, source: str, data_directory: Path) -> Backup:
-    """Return the newest backup of a data directory's cluster, without reading the records of older ones."""
+    """Return the newest backup of the PostgreSQL cluster that a data directory belongs to.
+
+    The records of older backups are not read.
+    """
     try:
         system_id = read_system_id(data_directory)
     except NotFound:  # outside a data directory, the primary's cluster is meant

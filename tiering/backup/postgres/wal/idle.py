@@ -43,8 +43,8 @@ class _StreamState:
 class IdleCheckFilter:
     """Skips a periodic archive check while the server is idle, to save requests to the bucket.
 
-    After a check has passed, checks are skipped for up to `seconds`. A real commit, a reconnection of the archiver or a
-    late upload makes the next check run.
+    After a check has passed, further checks are skipped for up to `seconds`. A real commit, a reconnection of the
+    archiver or a late upload makes the next check run.
     """
 
     def __init__(self, seconds: float = IDLE_CHECK_SECONDS, slot: str = SLOT) -> None:

@@ -217,7 +217,10 @@ class WalKeeper:
 
 
 def read_server_wal(url: SecretStr, server: ServerPosition, begins: int, ends: int) -> bytes:
-    """Read WAL up to at least `ends` on a new connection. An idle connection could time out during an upload."""
+    """Read WAL from the server, from `begins` up to at least `ends`.
+
+    A new connection is used, because a connection that is kept open could time out during an upload.
+    """
     blocks = []
     with closing(WalStream(url, "tiering fill")) as stream:
         current = stream.identify()

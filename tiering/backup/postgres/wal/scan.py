@@ -298,7 +298,7 @@ class WalScan:
 
 
 def _copy_sparsely(source: str, destination: str) -> None:
-    """Copy a segment to another file system. A plain copy would write out its zeros."""
+    """Copy a WAL segment to another file system as a sparse file, so that its zero bytes take no disk space."""
     write_private_file(Path(destination), Path(source).read_bytes())
 
 

@@ -71,5 +71,5 @@ class CollectionHistory:
                 self.transient.add(change.uuid)
 
     def renamed_after(self, position: OplogPosition) -> set[str]:
-        """Return the UUIDs of the collections that were renamed after a position, and need a dump."""
+        """Return the UUIDs of the collections that were renamed after an oplog position, and so need a dump."""
         return {rename.uuid for rename in self.renames if rename.position > position} - self.transient

@@ -20,7 +20,7 @@ WARNING_PERIOD = timedelta(hours=1)
 
 
 def enable_ttl(server: MongoServer, is_enabled: bool) -> bool:
-    """Start or stop the primary's TTL deletions, until it restarts. Return whether they were enabled."""
+    """Turn TTL deletions on or off on a MongoDB primary until it restarts, and return whether they were on before."""
     with map_errors("set ttlMonitorEnabled on", server.name):
         return bool(server.client.admin.command("setParameter", 1, ttlMonitorEnabled=is_enabled)["was"])
 

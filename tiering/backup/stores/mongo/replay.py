@@ -102,19 +102,20 @@ class CollectionContent:
 
 
 class OplogReplay:
-    """Replays oplog entries on one server.
+    """Applies MongoDB oplog entries to a server, and tracks what each collection should contain afterwards.
 
     Args:
         server: the server to write to.
-        create: creates a collection for a namespace, with these options, and returns the namespace that it used.
+        create: a function that takes a namespace and collection options, creates a collection for that namespace, and
+            returns the namespace under which it was actually created.
         rules: the replay rules of the backup that precedes the entries.
 
     Attributes:
-        contents: the expected contents, by namespace.
+        contents: the expected contents of each collection, by namespace.
         time_series: the time series collections, whose entries are skipped.
         entries: the number of entries applied.
-        deletions: the number of those that delete a document, by namespace.
-        at: the position of the last entry.
+        deletions: the number of applied entries that deleted a document, by namespace.
+        at: the oplog position of the last entry applied.
         written_at: when the last entry was originally written.
     """
 
@@ -450,8 +451,9 @@ class OplogReplay:
     def _replay_capped(self, namespace: str, content: CollectionContent, entries: list[OplogEntry]) -> None:
         """Apply entries one by one to a capped collection that was loaded from a dump.
 
-        The oplog starts with documents that were evicted before the dump was read, and inserting them evicts documents
-        of the dump. Reinserting every missing document in oplog order leaves the correct ones.
+        The first oplog entries may insert documents that the capped collection had already evicted when it was dumped.
+        Inserting those documents evicts newer documents that came from the dump. Because every missing document is
+        inserted again in oplog order, the collection still ends up with the correct documents.
         """
         self._evict_namespace(namespace)
         for is_new, group in groupby(entries, lambda entry: entry.kind == "i"):
@@ -544,7 +546,7 @@ def _modified_index(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict
 def _move_id_first(document: bytes) -> bytes:
     """Return a BSON document with `_id` as its first field, which is how mongod stores it.
 
-    SecantusDB logged inserts with `_id` wherever the client had put it.
+    SecantusDB, the MongoDB substitute of earlier releases, logged inserts with `_id` wherever the client had put it.
     """
     if document[5:9] == b"_id\0":
         return document

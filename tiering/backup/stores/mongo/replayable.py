@@ -31,7 +31,10 @@ def command_name(entry: OplogEntry) -> str:
 
 
 def find_replay_obstacle(raw: bytes) -> str | None:
-    """Return why a raw entry cannot be replayed, or None if it can. Writes of single documents are not parsed."""
+    """Return why a restore could not replay a raw oplog entry, or None if it could.
+
+    Entries that write a single document are accepted without being parsed.
+    """
     if raw.startswith(_KNOWN_KIND_VALUES, raw.find(_KIND_FIELD) + len(_KIND_FIELD)) and _COMMAND_NAMESPACE not in raw:
         return None
     return next(filter(None, map(describe_unknown, operations_of(parse_entry(raw)))), None)

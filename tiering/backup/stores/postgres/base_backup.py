@@ -50,7 +50,10 @@ _ARCHIVE, _DATA, _MANIFEST, _PROGRESS = b"ndmp"
 
 
 class BaseBackup(io.RawIOBase):
-    """A running BASE_BACKUP. Read the archive to its end, then the manifest. Any thread may close it."""
+    """A PostgreSQL base backup that is being streamed by the replication command BASE_BACKUP.
+
+    Read the tar archive to its end first, and then the manifest. Any thread may close the backup.
+    """
 
     def __init__(self, connection: Connection, copy: CopyStream) -> None:
         super().__init__()

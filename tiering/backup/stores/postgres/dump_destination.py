@@ -77,8 +77,8 @@ def require_new_database(connection: Connection, dumped: DumpedDatabase) -> Prov
     The provider's tables must be able to accept the dump's rows.
 
     Raises:
-        AlreadyExists: it has other relations, or rows in a table of the dump.
-        AccessDenied: our role cannot fill one of the provider's tables.
+        AlreadyExists: the database has other tables or views, or rows in a table of the dump.
+        AccessDenied: Tiering's role cannot fill one of the provider's tables.
     """
     database = connection.info.dbname
     provider = ProviderSchemas()

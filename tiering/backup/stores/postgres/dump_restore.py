@@ -72,12 +72,12 @@ def try_statement(connection: Connection, template: str, *parts: str | sql.Compo
 
 
 def require_destination(url: SecretStr, dumped: DumpedDatabase) -> None:
-    """Check, without writing, that a database can take a dump.
+    """Check that a pg_dump backup can be restored into a database. Nothing is written.
 
     Raises:
-        AlreadyExists: it has tables other than its provider's.
-        AccessDenied: our role cannot fill the provider's tables.
-        SettingsError: it has an older major version, or another encoding.
+        AlreadyExists: the database has tables other than those that its hosting provider created.
+        AccessDenied: Tiering's role cannot insert into the provider's tables.
+        SettingsError: the database has an older major version than the dump, or a different encoding.
     """
     with connect_autocommit(url, "the destination") as connection:
         name = connection.info.dbname
@@ -108,8 +108,8 @@ def restore_dump(
     `find_tools` returns the programs for a major version, since the destination may be newer than the dump.
 
     Raises:
-        VerificationError: the archive is damaged, or does not give the rows of the snapshot.
-        SettingsError, AccessDenied: the server lacks an extension or a collation, or our role lacks a right.
+        VerificationError: the archive is damaged, or the restored rows differ from the rows that were dumped.
+        SettingsError, AccessDenied: the server lacks an extension or a collation, or Tiering's role lacks a privilege.
     """
     entries = dumps.parse_archive_listing(archive.read_listing())
     with connect_autocommit(url, f"the database for {dumped.name}") as connection:
@@ -307,7 +307,8 @@ def _restore_owners(connection: Connection, dumped: DumpedDatabase, *, only_sche
 def _restore_settings(connection: Connection, dumped: DumpedDatabase, use: DumpUse) -> Iterator[str]:
     """Reapply the dump's `ALTER DATABASE … SET` settings, and yield a remark for each remaining difference.
 
-    FROM CURRENT avoids the quoting rules of lists such as search_path.
+    The settings are applied with `SET … FROM CURRENT`, which avoids the special quoting rules for list values such as
+    search_path.
     """
     collation = fetch_value(connection, "SELECT datcollate FROM pg_database WHERE datname = current_database()")
     if collation != dumped.collation:

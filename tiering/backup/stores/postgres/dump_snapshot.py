@@ -246,7 +246,10 @@ def hash_tables(
 
 @contextmanager
 def _lock_and_snapshot(database: Postgres) -> Iterator[Connection]:
-    """Lock the tables, and then yield a snapshot; raise NotFound if one was created, renamed or dropped meanwhile."""
+    """Lock a database's tables, and then open and yield the snapshot for a dump.
+
+    Raise NotFound if a table was created, renamed or dropped in the meantime.
+    """
     # The first query of a transaction takes its snapshot, so the tables are listed in another one. SET and LOCK take no
     # snapshot.
     with database.transaction("back up", database.name, read_only=True) as connection:

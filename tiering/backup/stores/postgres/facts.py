@@ -85,7 +85,10 @@ def is_behind_pooler(connection: Connection) -> bool:
 
 
 def _try_replication(url: SecretStr) -> str:
-    """Return why a replication connection is refused. Only an attempt shows what pg_hba.conf allows."""
+    """Try to open a replication connection, and return why the server refuses it, if it does.
+
+    Trying is the only way to find out what pg_hba.conf allows.
+    """
     try:
         connect_replication(url, "tiering doctor").close()
     except errors.TieringError as exc:

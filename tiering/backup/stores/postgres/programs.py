@@ -230,10 +230,11 @@ class PgTools:
 
 
 def remove_visibility_maps(directory: Path) -> None:
-    """Delete the visibility maps. Without a map no page counts as all-visible, and VACUUM rebuilds it.
+    """Delete the visibility map files from a restored PostgreSQL data directory.
 
-    The incremental backups of PostgreSQL 17 and 18 miss cleared visibility bits. Index-only scans would then return
-    deleted rows, and a good backup would fail its test restore.
+    This is safe: without a map, no page counts as all-visible, and VACUUM rebuilds the map. It is needed because the
+    incremental backups of PostgreSQL 17 and 18 miss cleared visibility bits. Index-only scans would then return deleted
+    rows, and a good backup would fail its test restore.
     Source: pgsql-hackers, "Why clearing the VM doesn't require registering vm buffer in wal record".
     """
     for file in directory.rglob("*_vm*"):
@@ -246,7 +247,8 @@ def configure_libraries(directory: Path, preloaded: str, tools: PgTools) -> None
 
     A value in the restored configuration files takes precedence.
 
-    The setting may have been made outside the data directory, and TimescaleDB cannot run without its library.
+    This step is needed because the original server may have had the setting outside its data directory, and TimescaleDB
+    cannot run without its library.
     """
     names = [name.strip(' "').removeprefix("$libdir/") for name in preloaded.split(",")]
     if libraries := [name for name in names if re.fullmatch(r"[\w.-]+", name) and tools.has_library(name)]:

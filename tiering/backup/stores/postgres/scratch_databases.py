@@ -80,7 +80,10 @@ def recreate_database(server_url: SecretStr, name: str, dumped: DumpedDatabase) 
 
 
 def _create_database(connection: Connection, name: str, dumped: DumpedDatabase, *, uses_libc: bool) -> str:
-    """Create a database with the dump's locale, or else with C. Return the server's reason if it refuses both."""
+    """Create a database with the dump's locale or, if that fails, with the C locale.
+
+    If the server refuses both, return its error message.
+    """
     template = "CREATE DATABASE {} TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {}"
     if uses_libc:
         template += " LOCALE_PROVIDER libc"

@@ -66,7 +66,10 @@ class TablespaceRecord:
         return os.fsdecode(self.data[self._location_at :].partition(b"\0")[0])
 
     def without_location(self) -> bytes:
-        """Return a valid record of the same length that creates an in-place tablespace."""
+        """Return a copy of this CREATE TABLESPACE WAL record with an empty location.
+
+        The copy is valid and has the same length. Replaying it creates the tablespace inside the data directory.
+        """
         data = bytearray(self.data[: self._location_at].ljust(len(self.data), b"\0"))
         data[_CHECKSUM] = _checksum(bytes(data))
         return bytes(data)

@@ -36,7 +36,7 @@ class TemporarySlot:
     def advance(self, lsn: int) -> int:
         """Release the WAL before `lsn`, and return the end of the server's WAL.
 
-        The first call creates the slot, and so does the next one after an error.
+        The replication slot is created by the first call, and created again by the first call after an error.
         """
         try:
             with map_errors(_OPERATION, "server"):

@@ -163,7 +163,8 @@ class WalStream:
     def confirm(self, stored_lsn: int, *, is_flushed: bool) -> None:
         """Tell the server up to which LSN the WAL is archived.
 
-        Only with `is_flushed` does the report advance the slot, and possibly release waiting commits.
+        With `is_flushed`, the report advances the replication slot, and may let commits that wait for a synchronous
+        standby return. Without `is_flushed`, it does neither.
         """
         self._written_lsn = stored_lsn
         self._flushed_lsn = stored_lsn if is_flushed else 0

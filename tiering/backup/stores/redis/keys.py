@@ -25,13 +25,13 @@ _ERASURE_MARKER = "tiering:erasures"
 
 @dataclass(frozen=True, slots=True)
 class LoadedKeys:
-    """What a server reports about the snapshot that it loaded at startup.
+    """The key counts that a Redis server reports after loading a snapshot at startup.
 
     Attributes:
         loaded: the number of keys loaded.
         expired: the number of keys skipped because they had expired.
-        slots: the cluster slots that it claims.
-        keys: its current number of keys.
+        slots: the cluster slots that the server claims.
+        keys: the server's current number of keys.
     """
 
     loaded: int
