@@ -146,7 +146,8 @@ def list_objects_by_unit(stores: Stores, dataset: Dataset, name_prefix: str = ""
 def _is_same_object(record: ObjectRecord, stat: ObjectStat) -> bool:
     """Return whether a listed object is the recorded one, rather than a new object with the same key.
 
-    A different storage class does not prove a new object: a run may have crashed before it recorded its own change.
+    The storage class is not proof of a new object, because Tiering may have changed the class and crashed before
+    recording that.
     """
     if record.size != stat.size:
         return False

@@ -187,8 +187,8 @@ def _require_two_databases(stores: Stores) -> None:
 def _database_identity(database: Postgres) -> tuple[object, ...]:
     """Identify a database independently of the URL that reaches it.
 
-    The system identifier is not enough, because a promoted physical copy shares it. The start time alone would do,
-    except on servers that do not report it (PGlite returns the epoch).
+    The system identifier is not enough, because a promoted physical copy shares it. The server's start time alone would
+    be enough, but some servers, such as PGlite, do not report it.
     """
     with database.transaction("install", database.name) as connection:
         [(*identity, is_permitted)] = fetch(

@@ -262,7 +262,10 @@ def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes
 
 
 def run_concurrently(first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
-    """Run two functions concurrently and return both results. The first one's error is raised after both finish."""
+    """Run two functions concurrently, and return both results.
+
+    If `first` raises an error, that error is raised once both functions have finished.
+    """
     with ThreadPoolExecutor(2) as pool:
         # With the caller's context, their log lines reach its flow run.
         first_result = pool.submit(copy_context().run, first)

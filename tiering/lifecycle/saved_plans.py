@@ -200,7 +200,8 @@ def find_dataset_notes(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
 def find_plan_notes(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     """Return the notes for a plan about data that can never be moved.
 
-    Rows without a valid time are counted only if the time comes from a key, where they can be most of the table.
+    Rows without a valid time are counted only if the dataset derives its time from a key column. In that case, such
+    rows can make up most of the table.
     """
     if dataset.time_format.is_key and not dataset.parent:
         return find_dataset_notes(stores, dataset)
@@ -320,7 +321,8 @@ def apply_plan(
     """Run exactly the moves of a saved plan, skipping those that are already finished.
 
     Raises:
-        PermanentError: the plan is stale (too old, another policy, or a unit has moved). Nothing was changed.
+        PermanentError: the plan is stale because it is too old, was made under another policy, or one of its time
+            ranges has moved. Nothing was changed.
         NotFound: a dataset is no longer in the policy file.
     """
     rows: list[dict[str, Any]] = document["moves"]

@@ -158,7 +158,7 @@ def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str,
 def _fail_unread_expectations(
     results: Mapping[Expectation, Json], unreadable: Mapping[str, int]
 ) -> dict[Expectation, Json]:
-    """Return a failure for each expectation that has passed only because it saw none of a column's values."""
+    """Return a failure for each data quality rule that passed only because none of a column's values were readable."""
     failures = {}
     for expectation, result in results.items():
         names = [name for name in expectation.columns if name in unreadable]

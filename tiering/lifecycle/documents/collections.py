@@ -143,8 +143,8 @@ def _ids_digest(count: int, total: int) -> str:
 def deduplicate_batches(batches: Iterable[RawBatch], scratch: Path | None) -> Iterator[RawBatch]:
     """Drop documents whose `_id` has already been seen.
 
-    A cursor returns a document twice if its time is changed to a later one during the scan. The first version is
-    copied; the second differs from the copy, so it stays in the source and supersedes it.
+    A cursor returns a document twice if its time is changed to a later one during the scan. Only the first version is
+    copied. The second version differs from that copy, so it stays in the source collection and supersedes the copy.
     """
     seen_ids = KeySet(scratch)
     for batch in batches:

@@ -153,7 +153,10 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
 
 
 def _verify_batch(context: MoveContext, target: locations.DatasetCollection, batch: RawBatch) -> None:
-    """Read back a batch that was just written. The source may change, so it cannot be compared later."""
+    """Read back and verify a batch of documents that was just copied.
+
+    This must happen right away, because the source documents may change, and so cannot be compared later.
+    """
     stored_batch = target.documents.find(target.collection, document_keys(batch))
     if hash_batches([stored_batch]) != hash_batches([batch]):
         raise errors.FingerprintMismatch(

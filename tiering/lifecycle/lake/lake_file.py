@@ -168,10 +168,11 @@ def write_batches(
     state: State = State.COPIED,
     expected_rows: int = 0,
 ) -> MoveRecord:
-    """Write batches as a Parquet file, upload it under a content-hashed key and advance the move to `state`.
+    """Write batches of rows as a Parquet file, upload it to S3, and advance the move to `state`.
 
-    `state` is SEALED when the check step makes the copy. `details` is called after the last batch and returns more
-    details to record. `expected_rows` defaults to the rows of the move's source.
+    The file's S3 key contains a hash of its content. If the file is written during the data quality check, before the
+    copy step, `state` is SEALED. `details` is called after the last batch and returns more details to record.
+    `expected_rows` defaults to the number of rows in the move's source.
     """
     stores = context.stores
     dataset = context.dataset

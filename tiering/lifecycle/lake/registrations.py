@@ -85,10 +85,11 @@ def refresh_catalogs(stores: Stores) -> list[TieringError]:
 
 
 def follow_lake(stores: Stores, tables: Collection[str], *, is_routine: bool = False) -> None:
-    """Refresh these tables in every registered external catalog.
+    """Refresh the entries of these Iceberg tables in every registered external catalog.
 
-    A failure only logs a warning, because the next sweep refreshes them too. With `is_routine`, a process that has no
-    catalog configured returns without any query; the sweep warns about the missing configuration.
+    A failure only logs a warning, because the next run of the cleanup job refreshes the tables too. With `is_routine`,
+    the function returns at once if this process has no external catalog configured. The cleanup job warns about such
+    missing configuration.
     """
     if not tables:
         return
@@ -141,7 +142,8 @@ def _refresh_in_time(stores: Stores, catalog_name: str, namespace: str, table: s
 def _change_table(stores: Stores, catalog_name: str, change: Callable[[str], str], table: str) -> str:
     """Apply a change to a table's entry in an external catalog, while holding that catalog's lock.
 
-    Most catalogs replace an entry by dropping it, so without the lock the older of two concurrent changes could win.
+    Most catalogs can replace an entry only by dropping and recreating it, so without the lock the older of two
+    concurrent changes could win.
     """
     with stores.warm.transaction("register", table, lock_timeout_ms=1000 * FOLLOW_SECONDS) as connection:
         take_advisory_lock(connection, Lock.EXTERNAL_CATALOG.format(catalog_name))

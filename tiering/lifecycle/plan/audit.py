@@ -25,8 +25,9 @@ class ChainLink:
     """One entry in the audit trail's hash chain, with the audit row that it covers.
 
     Attributes:
-        position: counts from 1. None for a row that has no link.
-        content: the row's canonical text. None if the row was deleted.
+        position: the entry's position in the chain, starting at 1. It is None for an audit row that is not in the
+            chain.
+        content: the audit row's canonical text, or None if the row was deleted.
     """
 
     position: int | None

@@ -155,7 +155,10 @@ def trace_columns(
 
 
 def _widen_value(text: str | None, old_type: str, new_type: str) -> str | None:
-    """Return a value's text after its column was widened. The `real` 0.1 is not the `double precision` 0.1."""
+    """Return the text that a value has after its column's type was widened.
+
+    The text can change. For example, the `real` value 0.1 does not equal the `double precision` value 0.1.
+    """
     if text is None or (old_type, new_type) != ("real", "double precision") or text in ("NaN", "Infinity", "-Infinity"):
         return text
     return repr(struct.unpack("f", struct.pack("f", float(text)))[0])
@@ -179,7 +182,10 @@ def _require_columns_present(dataset: str, present: set[str], names: Sequence[st
 def _list_retired_columns(
     live_columns: Sequence[LakeColumn], known_columns: Sequence[LakeColumn], dropped_columns: Iterable[LakeColumn]
 ) -> list[LakeColumn]:
-    """List the columns that were dropped from the hot table. One whose name has been reused gets a suffix."""
+    """List the columns that were dropped from the hot table.
+
+    If a new column has reused a dropped column's name, the dropped column's name gets a suffix.
+    """
     names = {c.name for c in live_columns}
     retired_columns = [c for c in known_columns if not c.is_live] + [replace(c, is_live=False) for c in dropped_columns]
     # The name is shortened for the suffix. `value_changes.find_predecessor` relies on this exact format.

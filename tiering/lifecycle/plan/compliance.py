@@ -186,15 +186,18 @@ class ErasedSubject:
         return max((self.until, *self.later))
 
     def covers(self, at: datetime | None) -> bool:
-        """Return whether the person's row with this time is erased. A row without a time always is."""
+        """Return whether the erasure applies to the person's row with the time `at`.
+
+        The erasure always applies to a row that has no time.
+        """
         return at is None or at <= self.until or at in self.later
 
 
 class ErasureRegistry:
     """Recognizes erased people by their keyed hashes.
 
-    All new erasures share one salt, so a value costs one hash however many people were erased. Earlier releases drew a
-    salt per erasure, and each of those costs one more.
+    All new erasures share one salt, so checking a value takes one hash computation, however many people were erased.
+    Earlier releases used a separate salt for each erasure, and each such erasure adds one more computation.
     """
 
     def __init__(self, requests: Iterable[ErasureRequest]) -> None:

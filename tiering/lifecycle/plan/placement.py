@@ -217,9 +217,10 @@ def shift_policy(policy: Policy, pins: ActivePins, unit: Unit) -> Policy:
 
 @lru_cache(maxsize=4096)
 def scale_age(age: Span, share: float | Fraction) -> Span:
-    """Lengthen an age by a fraction of itself (shorten it if negative), rounded to whole hours towards the original.
+    """Lengthen the duration `age` by the fraction `share` of itself, or shorten it if `share` is negative.
 
-    Whole months stay calendar months, so half of 2y is 1y. A fraction of a month is based on the mean year.
+    The result is rounded to whole hours, towards the original. Whole months stay calendar months, so half of 2y is 1y.
+    A fraction of a month is based on the mean year.
     """
     if not share:
         return age
@@ -318,7 +319,11 @@ def heat_term(per_day: float, since: datetime | None, now: datetime, current_ban
 
 
 def age_term(end: datetime, reference: datetime) -> Term:
-    """Score the age of data that ended at `end`. Exactly 7 days is warm, exactly 2 years is cold."""
+    """Compute the age component of the score that decides whether data moves earlier or later than usual.
+
+    The age is measured from `end`, the end of the data's time range, to `reference`. Data younger than 7 days scores as
+    hot, data that is at least 2 years old as cold, and everything in between as warm.
+    """
     weight = WEIGHTS["age"]
     days = (reference - end) / timedelta(days=1)
     value = f"{days:.1f} d"

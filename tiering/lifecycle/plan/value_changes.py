@@ -31,9 +31,10 @@ BULK_ROWS_MIN = 8
 
 @dataclass(frozen=True, slots=True)
 class ColumnComparison:
-    """The changes to one column in the sampled rows.
+    """Compares the old and new values of one column in a sample of rows, to detect a migration.
 
-    Each cell is (old hash, new hash, writing transaction), oldest row first.
+    `cells` has one tuple per sampled row, oldest row first: the hash of the old value, the hash of the new value, and
+    the transaction that last wrote the row.
     """
 
     cells: Sequence[tuple[int | None, int | None, str]]
@@ -54,10 +55,10 @@ class ColumnComparison:
         return len({new for _, new, _ in self.cells}) > 0.9 * len({old for old, _, _ in self.cells})
 
     def is_systematic(self, share: float) -> bool:
-        """Return whether the changes follow a pattern.
+        """Return whether the column's changes follow a pattern, as they would after a migration.
 
-        Either more than `share` of the non-NULL values changed, or all rows with one value did, including a row in the
-        older half of the sample.
+        There are two such patterns. Either more than the fraction `share` of the non-NULL values changed. Or all rows
+        that shared one value changed, and at least one of those rows is in the older half of the sample.
         """
         changed = set(self.changed)
         groups = defaultdict(list)
@@ -71,7 +72,10 @@ class ColumnComparison:
         )
 
     def find_cleared(self, *, has_default: bool) -> list[int]:
-        """Return the positions of the values that became NULL or the default; none if the whole column was cleared."""
+        """Return the positions of the sampled rows whose value became NULL or the column's default.
+
+        If the whole column was cleared, return an empty list.
+        """
         replaced = [position for position in self.changed if self.cells[position][0] is not None]
         empty_hashes: set[int | None] = {None}
         # The default's hash is not known here, so the most common new value stands for it.
@@ -156,9 +160,11 @@ class TableComparison:
                 yield column
 
     def _is_replaced(self) -> bool:
-        """Return whether a different table now has this name, and the sample does not show it to be a copy.
+        """Return whether the hot table has been replaced by a different table of the same name.
 
-        pg_repack keeps a table's identity. A restore from a dump and pg_upgrade change that of companion tables too.
+        A table that still has the sampled rows is a copy, and does not count. pg_repack does not change a table's
+        identity. A restore from a dump and pg_upgrade do, but they are recognized because they change the identity of
+        Tiering's own tables too.
         """
         before = self.state.facts
         if before.identity in ("", self.facts.identity) or self._has_sampled_rows():
@@ -170,7 +176,7 @@ class TableComparison:
     def _has_sampled_rows(self) -> bool:
         """Return whether most sampled rows still exist with their values.
 
-        Keys alone do not identify a table: two tenants' daily totals have the same keys.
+        Comparing only the keys would not identify the table. For example, two tenants' daily totals have the same keys.
         """
         if len(self.pairs) <= self.sample_size / 2:
             return False
@@ -180,9 +186,9 @@ class TableComparison:
     def _is_truncated(self) -> bool:
         """Return whether the table appears to have been truncated: its file is new, and the sampled rows are gone.
 
-        A few of those rows may have been inserted again.
-
-        VACUUM FULL and CLUSTER keep a row's xmin. ALTER TABLE and pg_repack do not, but they keep the rows.
+        A few of the sampled rows may have been inserted again. Other operations that create a new file are not mistaken
+        for a truncation. VACUUM FULL and CLUSTER keep each row's xmin. ALTER TABLE and pg_repack change the xmin, but
+        keep the rows.
         """
         before = self.state.facts
         if not self.sample_size or before.identity != self.facts.identity:
@@ -202,7 +208,7 @@ class TableComparison:
         )
 
     def _is_copy(self, field_id: int, source_id: int) -> bool:
-        """Return whether the sample shows that a column has the values that another one had."""
+        """Return whether the sampled rows have the former values of column `source_id` in column `field_id`."""
         pairs = [(old, new) for old, new in self.pairs if source_id in old.hashes]
         values = ColumnComparison([(old.hashes[source_id], new.hashes[field_id], new.xmin) for old, new in pairs])
         return values.value_count > 0 and not values.is_systematic(0.5)
@@ -213,7 +219,10 @@ class TableComparison:
         return bool(old and new and old.pg_type != new.pg_type)
 
     def _is_rewritten(self, field_id: int) -> bool:
-        """Return whether a column was altered while the table was rewritten, or has another attnum."""
+        """Return whether a column's definition has changed in a way that may have rewritten its values.
+
+        That is the case if the table's file was also rewritten, or if the column now has a different `attnum`.
+        """
         old = self.state.facts.columns.get(field_id)
         new = self.facts.columns.get(field_id)
         if not old or not new or old.version == new.version:
@@ -281,7 +290,10 @@ class TableComparison:
 
 
 def spans_days(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
-    """Return whether the sampled rows cover several days. An update within one day says nothing about other days."""
+    """Return whether the sampled rows cover several days.
+
+    A change to rows of a single day is no evidence that rows of other days were changed too.
+    """
     axis = time_axis(dataset)
     return len({axis.day_of(row.time) for row in sample}) > 1
 

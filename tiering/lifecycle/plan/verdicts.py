@@ -12,7 +12,10 @@ from tiering.model import Plan, Residence, Tier, Unit
 
 @dataclass(frozen=True, slots=True)
 class TimeRange:
-    """The times `[begin, end)`; None leaves that side open. Raises BadArgument for naive or reversed times."""
+    """The half-open time interval `[begin, end)`, in which None means that there is no bound on that side.
+
+    Raises BadArgument if a time has no time zone, or if the times are in the wrong order.
+    """
 
     begin: datetime | None = None
     end: datetime | None = None

@@ -210,8 +210,9 @@ def _count_periods(
 def confirm_time_reached(stores: Stores, dataset: Dataset, at: datetime) -> bool:
     """Return whether a hot table contains a row dated `at` or later.
 
-    Return True without checking if the table's newest time is never estimated. The physically last rows usually settle
-    the question. Otherwise the table is read in short pieces, up to the first such row.
+    The check is needed only for tables whose newest time is estimated, so for other tables the result is always True.
+    Looking at the table's physically last rows is usually enough. Otherwise the table is read in short pieces, up to
+    the first such row.
     """
     with stores.hot.transaction("search", dataset.name, read_only=True) as connection:
         table = time_survey.find_large_table(connection, dataset.hot_table, dataset, time_survey.TINY_PAGES_MAX)

@@ -202,7 +202,7 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str, row_count:
     `row_count` is the expected total, for progress reports.
 
     Raises:
-        IncompatibleColumns: a type changed in a way that the rows which have left cannot follow.
+        IncompatibleColumns: a column's type has changed in a way that is incompatible with the rows already moved.
     """
     with closing(stores.hot.connect(f"move rows of {dataset.table}")) as connection:
         with map_errors("move rows of", dataset.table), connection:

@@ -31,9 +31,10 @@ from tiering.stores.postgres.partitions import quote_name
 
 
 def describe_filling(dataset: str = "DATASET", column: str = "COLUMN") -> str:
-    """Return the remedy for moved rows whose value in an added column is unknown.
+    """Return advice for filling in a new column's values in rows that were moved before the column was added.
 
-    Without `coalesce`, the expression would also replace the values of the rows that moved after the column was added.
+    The suggested `tiering convert` command uses `coalesce`. Without it, the command would also overwrite the values of
+    rows that were moved after the column was added.
     """
     column_sql = column if re.fullmatch("[a-z_][a-z0-9_]*|COLUMN", column) else quote_name(column)
     assignment = shlex.quote(f"{column} = coalesce({column_sql}, EXPRESSION)")

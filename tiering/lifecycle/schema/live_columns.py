@@ -61,7 +61,8 @@ def _has_columns(connection: Connection, dataset: Dataset, names: list[str]) -> 
 def converted_condition(dataset: Dataset, columns: Sequence[Column], state: MigrationState) -> sql.Composable:
     """Return a SQL condition that fails the query while the moved rows cannot be read correctly.
 
-    This is the case if they are half converted, have lost values, or have outdated keys that lookups would miss.
+    That happens after a migration of the hot table. The moved rows may be only partly converted by `tiering convert`,
+    may have lost a column's values, or may have outdated keys that lookups would miss.
     """
     key_ids = {column.field_id for column in columns if column.name in dataset.key}
     if not state.conversion.is_finished:

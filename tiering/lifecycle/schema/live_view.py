@@ -347,7 +347,10 @@ def _add_hot_rows(
 
 
 def _select_with_warning(dataset: Dataset, column: Column) -> sql.Composable:
-    """Return a column's select item. If older rows have unknown values, reading such a NULL warns once."""
+    """Return the SELECT expression for a column of the `live` view.
+
+    If the column's value is unknown in rows that were moved earlier, reading such a NULL issues one warning.
+    """
     name = sql.Identifier(column.name)
     if column.unknown_until is None:
         return name

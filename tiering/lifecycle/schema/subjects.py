@@ -52,7 +52,10 @@ class SubjectEffect(Enum):
 
     @property
     def is_outstanding(self) -> bool:
-        """Whether the problem prevents a complete erasure certificate. Other problems are listed as not covered."""
+        """Whether this problem prevents a complete erasure certificate.
+
+        Problems that do not are only listed in the certificate, as data that the erasure does not cover.
+        """
         return self in (SubjectEffect.REFUSED, SubjectEffect.INCOMPLETE)
 
 

@@ -268,9 +268,9 @@ def require_converted(
 ) -> None:
     """Raise IncompatibleColumns if the moved rows still need `tiering convert`.
 
-    They do if a change of these `kinds` or a lost column is unresolved, or if a conversion is unfinished.
-
-    Rows are read only if the catalog has changed, or if sampled rows are about to move.
+    The rows need a conversion if a migration of one of these `kinds` is unresolved, if a column's values were lost, or
+    if a conversion is unfinished. The table's rows are read only if its catalog entries have changed, or if the rows
+    that are sampled to detect migrations are about to be moved.
     """
     with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
         state = ledger.read_state(connection, dataset.name)[1]

@@ -45,7 +45,7 @@ def read_usage(stores: Stores, dataset: Dataset, *, is_routine: bool = False) ->
 def _estimate_reusable(stores: Stores, dataset: Dataset) -> int | None:
     """Estimate a large ordinary table's reusable space from statistics; None for other tables.
 
-    An open monitor page would otherwise sample the table twice a minute.
+    Statistics are used because an open monitor page would otherwise sample the table twice a minute.
     """
     with stores.hot.transaction("measure", dataset.name, read_only=True, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         is_by_rows = catalog.moves_by_rows(connection, dataset)

@@ -54,7 +54,10 @@ _IRREGULAR_VARIABLES = {"dbname": "PGDATABASE", "connect_timeout": "PGCONNECT_TI
 
 
 def vacuum_table(database: Postgres, table: str, *, truncates: bool, time_column: str = "") -> None:
-    """Vacuum a table at autovacuum's pace, unless it is locked. Blocks DDL and, with `truncates`, queries too."""
+    """Vacuum a table, throttled like autovacuum. A locked table is skipped.
+
+    The vacuum blocks DDL on the table. With `truncates`, it can also block queries.
+    """
     with closing(database.connect("vacuum")) as connection, map_errors("vacuum", table):
         connection.autocommit = True
         execute(connection, "SET vacuum_cost_delay = 2; SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
@@ -169,7 +172,7 @@ def _follow_repack(process: subprocess.Popen[bytes], inspect: Callable[[], stall
     """Log pg_repack's messages until it exits, and return the last ones.
 
     Raises:
-        NoProgress: it has stalled. By itself, it would wait for an older transaction without limit.
+        NoProgress: pg_repack has stalled. On its own, it would wait indefinitely for an older transaction.
     """
     assert process.stdout is not None
     os.set_blocking(process.stdout.fileno(), False)

@@ -120,7 +120,10 @@ class WaitingRows:
             execute(self.connection, "ROLLBACK TO reset_columns")
 
     def _has_lasting_child(self, dataset: Dataset) -> sql.Composable:
-        """Return the condition that a row has a child, at any depth, to which its deletion would not cascade."""
+        """Return a SQL condition that is true if a row has a descendant row that would not be deleted along with it.
+
+        That is a child row, at any depth, whose foreign key lacks ON DELETE CASCADE.
+        """
         tests: list[sql.Composable] = [sql.SQL("false")]
         for child in dataset.children:
             actions = {key.name: key.on_delete for key in constraints.outgoing_keys(self.connection, child.table)}
@@ -194,8 +197,8 @@ def list_action_keys(
 ) -> list[constraints.OutgoingKey]:
     """List the foreign keys whose ON DELETE action applies to rows that are moved back, cascades first.
 
-    Keys that reference a tiered table are excluded, because the referenced row may merely be in another tier. So are
-    keys that reference an empty table, which may have been recreated after a loss.
+    Keys that reference a tiered table are excluded, because the referenced row may merely be in another tier. Keys that
+    reference an empty table are excluded too, because that table may have been recreated after a loss.
     """
     keys = []
     for key in constraints.outgoing_keys(connection, dataset.hot_table):
