@@ -35,7 +35,7 @@ def _policy_lines(file: Path) -> list[bytes]:
 def is_released_policy(file: Path) -> bool:
     """Return whether a policy file matches one that a release shipped, ignoring comments and blank lines.
 
-    Any other file may contain the user's edits, which must take effect.
+    A file that does not match may contain the user's edits, so Tiering must use that file as it is.
     """
     released_files = [_released_file(release) for release in RELEASES]
     return file.is_file() and _policy_lines(file) in map(_policy_lines, released_files)

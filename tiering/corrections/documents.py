@@ -204,7 +204,8 @@ class DocumentDeletion(DeletionEffects):
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an unfinished move to the warm tier has no documents left to move.
 
-        If so, put the documents that the move has already copied in the trash.
+        If so, put the documents that the move has already copied in the trash, where old copies wait for the cleanup
+        job.
         """
         warm = warm_collection_of(context)
         if hot_collection_of(context).count(context.unit):

@@ -45,11 +45,12 @@ Client: TypeAlias = "MongoClient[dict[str, Any]]"
 
 
 class EmbeddedMongo:
-    """A `mongod` that initiates its own replica set.
+    """Tiering's embedded MongoDB server, a `mongod` that initiates its own replica set.
 
     Args:
-        state: the state of its stack.
-        name: the name of its process, port, log and directory. The password is always the secret "mongo".
+        state: The saved ports, passwords and processes of the embedded servers.
+        name: The name used for this server's process, port, log and directory. Whatever the name, the password is the
+            secret called "mongo".
     """
 
     def __init__(self, state: StackState, name: str = "mongo") -> None:
@@ -203,7 +204,10 @@ def is_outside_set(client: Client) -> bool:
 
 
 def _step_up(client: Client) -> bool:
-    """Call an election now instead of after the election timeout; False if the server may not be elected."""
+    """Make a MongoDB server call an election now, instead of waiting for the election timeout.
+
+    Return False if the server may not be elected.
+    """
     from pymongo.errors import OperationFailure
 
     try:

@@ -80,11 +80,13 @@ END $$"""
 
 
 class EmbeddedPostgres:
-    """A PostgreSQL server. Its programs refuse to run as root, so root runs them as `nobody`.
+    """Tiering's embedded PostgreSQL server.
+
+    PostgreSQL's programs refuse to run as root, so if Tiering runs as root, it runs them as the user `nobody`.
 
     Args:
-        state: the state of its stack.
-        name: the name of its process, port, log and data directory.
+        state: The saved ports, passwords and processes of the embedded servers.
+        name: The name used for this server's process, port, log and data directory.
     """
 
     def __init__(self, state: StackState, name: str = "postgres") -> None:

@@ -60,7 +60,8 @@ class ServerCommand:
 def inherited_environment() -> dict[str, str]:
     """Copy this process's environment for a child.
 
-    The user's variables (TIERING_*, proxies, locale) must reach the flow runs, which inherit the Prefect worker's.
+    Flow runs inherit the Prefect worker's environment, and they need the user's variables, such as TIERING_*, proxies
+    and the locale.
     """
     exempt_own_servers()
     return dict(os.environ)
@@ -76,8 +77,8 @@ def bare_environment(home: Path) -> dict[str, str]:
 def spawn(command: ServerCommand, record: Callable[[ProcessIdentity], None] | None = None) -> ProcessIdentity:
     """Start a server in a new session, out of reach of the terminal's Ctrl-C, and append its output to its log.
 
-    With `record`, the program runs only after that call has returned. If we are killed before, it does not run at all,
-    so no server holds a data directory without being recorded.
+    If the callback `record` is given, the program starts only after the callback has returned. If the calling process
+    is killed before then, the program never starts, so no unrecorded server can occupy a data directory.
     """
     arguments, options = _popen_arguments(command)
     with command.log.open("ab") as log, _no_core_dumps():
@@ -143,9 +144,9 @@ def read_start_token(pid: int) -> str | None:
 
 
 def _inspect_linux(pid: int) -> tuple[str | None, bool]:
-    """Return "boot id/start tick", and whether the process is a zombie.
+    """Return a Linux process's start time as "boot id/start tick", and whether the process is a zombie.
 
-    Not through psutil: its start time moves with the system clock, and it has no boot id.
+    psutil is not used, because the start time that it reports changes with the system clock, and it has no boot id.
     """
     if not (fields := read_stat(str(pid))):
         return None, False
@@ -222,7 +223,10 @@ def wait_ready(
 
 
 def wait_for_exit(process: ProcessIdentity, grace_seconds: float) -> bool:
-    """Wait for a process to exit; return False if it is idle for `grace_seconds` or uses twice that in CPU time."""
+    """Wait for a process to exit, and return whether it did.
+
+    The wait is given up if the process is idle for `grace_seconds`, or uses twice `grace_seconds` of CPU time.
+    """
     progress = WaitProgress(lambda: [process.pid], idle_seconds_max=grace_seconds, work_seconds_max=2 * grace_seconds)
     return not progress.wait(lambda: not is_running(process))
 
@@ -293,10 +297,11 @@ def find_descendants(pid: int) -> list[ProcessIdentity]:
 
 
 def _popen_arguments(command: ServerCommand) -> tuple[list[str], dict[str, Any]]:
-    """Return the arguments and the options for `subprocess`. Root runs an unprivileged command as `nobody`.
+    """Return the arguments and the options with which `subprocess` starts a server command.
 
-    Below a private directory, such as root's home, `nobody` cannot reach the program. setpriv then grants it
-    CAP_DAC_OVERRIDE and no other capability.
+    If this process is root, a command that must be unprivileged runs as the user `nobody`. That user cannot reach a
+    program inside a private directory, such as root's home. In that case, setpriv grants the command CAP_DAC_OVERRIDE
+    and no other capability.
     """
     arguments = [str(argument) for argument in command.arguments]
     options: dict[str, Any] = {"env": dict(command.environment), "cwd": command.directory}

@@ -40,13 +40,13 @@ def choose_program(
     primary_state: StackState | None = None,
     unused: Collection[str] = (),
 ) -> ServerProgram:
-    """Choose the program that runs a service from now on. Changes nothing in the stack.
+    """Choose the executable that runs an embedded server from now on. The choice is not saved or applied here.
 
     Args:
-        state: the state of the stack.
-        service: one of EXECUTABLES.
+        state: the saved state of the embedded servers.
+        service: the server to choose for, a key of EXECUTABLES.
         report: receives the progress of a download.
-        may_download: install the locked servers if they are needed and missing.
+        may_download: whether to install the versions pinned in the lock file, if they are needed and missing.
         primary_state: the state of the primary region, whose programs a new replica region uses.
         unused: the services whose programs are not downloaded along with this one.
 
@@ -83,7 +83,7 @@ def choose_program(
 
 
 def can_open_data(program: ServerProgram, writer: ServerProgram) -> bool:
-    """Return whether a program can open the files that another one wrote, without a manual upgrade."""
+    """Return whether `program` can open a data directory written by the program `writer`, without a manual upgrade."""
     if program.product != writer.product:
         return False
     match program.product:

@@ -45,7 +45,8 @@ class WaitProgress:
     Args:
         pids: returns the processes that do the work; their descendants are included.
         markers: returns a value that changes as the work advances, such as a file size or a count.
-        idle_seconds_max: the limit on time without progress. It is summed over polls, so a suspend does not count.
+        idle_seconds_max: the limit on time without progress. The time is added up poll by poll, so time during which
+            the machine is suspended does not count.
         work_seconds_max: the limit on the CPU seconds of the work since the markers last changed.
     """
 
@@ -111,8 +112,8 @@ def measure_work(pids: Iterable[int]) -> tuple[float, bool]:
     """Measure the CPU seconds that processes and their descendants have used, except the calling thread's.
 
     Returns:
-        The seconds, and whether a thread is runnable or in disk wait, which counts as progress on an overloaded
-        machine. Only Linux reports thread states and the CPU seconds of children that have exited.
+        The CPU seconds, and whether any thread is runnable or waiting for the disk. On an overloaded machine, such a
+        thread counts as progress. Only Linux reports thread states and the CPU seconds of children that have exited.
     """
     tree: dict[int, psutil.Process] = {}
     for pid in pids:

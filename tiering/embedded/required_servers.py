@@ -17,11 +17,12 @@ OPTIONAL_SERVICES = {"mongo": usage.MONGODB, "redis": usage.REDIS}
 def find_unused_services(directory: Path, project: Path = Path(), env: Path | None = None) -> set[str]:
     """Return the optional services that this installation does not use, so they are not started or downloaded.
 
-    A service is unused if the policy does not mention it, it is not external, and the stack has no data for it. It is
-    also unused if its URL variable is set to an empty string in the environment.
+    A service is unused if the policy does not mention it, the user does not provide their own server for it, and no
+    embedded server has data for it. It is also unused if its URL variable is set to an empty string in the environment.
 
     Raises:
-        PolicyError: the policy file cannot be read, and the stack is new. An existing stack starts as it is.
+        PolicyError: the policy file cannot be read, and no embedded server has data yet. If there is data, an
+            unreadable policy is tolerated, so that the existing servers still start.
     """
     file = configured_policies(env or project / ENV_FILE, project)
     try:

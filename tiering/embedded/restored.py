@@ -28,10 +28,11 @@ FINISHED = "rebuilt.json"
 
 
 def adopt_postgres(stack: Stack, data: Path) -> None:
-    """Recover a restored data directory to its target, and make it accept the stack's password.
+    """Prepare a restored data directory for the embedded PostgreSQL server: recover it, and set the server's password.
 
-    An isolated server does this, so no client sees the directory before it is ready. The archiver's slot is created
-    at once; otherwise a checkpoint could remove the start of the new timeline before it is archived.
+    A temporary, isolated server does the work, so no client sees the directory before it is ready. The WAL archiver's
+    replication slot is created at once. Otherwise a checkpoint could remove the start of the new timeline before it is
+    archived.
 
     Raises:
         VerificationError: recovery failed; the message has the end of the server's log.
@@ -80,7 +81,10 @@ def _stop_leftover(data: Path) -> None:
 
 @contextlib.contextmanager
 def stage_directory(directory: Path) -> Iterator[Path]:
-    """Yield a new path beside a missing or empty directory, and rename it to that directory after the block."""
+    """Yield a temporary path beside `directory`, and rename that path to `directory` when the block ends.
+
+    `directory` must be missing or empty.
+    """
     new_dir = directory.with_name(f"{directory.name}.restoring")
     shutil.rmtree(new_dir, ignore_errors=True)
     yield new_dir

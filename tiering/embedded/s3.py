@@ -50,10 +50,11 @@ class EmbeddedS3:
         return ACCESS_KEY, self._state.secret("s3")
 
     def client(self, attempts: int = 2) -> Any:
-        """Return a thread-safe boto3 client. With one attempt it has a short timeout, for probes.
+        """Return a thread-safe boto3 client for the embedded S3 server.
 
-        The second attempt is for idle connections, which the server may close just as they are reused. The read
-        timeout is long instead of relying on retries, because creating a bucket is not idempotent.
+        A client with one attempt has a short timeout, and is meant for health checks. A second attempt helps when the
+        server closes an idle connection just as it is reused. Such a client has a long read timeout rather than more
+        retries, because creating a bucket is not idempotent.
         """
         return _client(self.url, *self.credentials, os.getpid(), attempts)
 
@@ -117,9 +118,11 @@ class EmbeddedS3:
         """Do nothing: the server reads its keys only at startup, so `Stack` restarts it."""
 
     def is_ready(self) -> bool:
-        """Return whether the server can read a test object. After a restart, that object predates the restart.
+        """Return whether the S3 server can read a test object.
 
-        Listings work before the volumes have registered, and reads fail until then (seen after SIGKILL).
+        The object is created once, so after a restart this checks that older data is readable. Listing objects would
+        not be enough: after a SIGKILL, listings work before SeaweedFS's volumes have registered, but reads fail until
+        then.
         """
         client = self.client(attempts=1)
         try:

@@ -62,14 +62,17 @@ def ignore_report(service: str, message: str) -> None:
 
 
 class Stack:
-    """Servers that keep all their state in one directory. As a context manager, it starts and stops them.
+    """Tiering's embedded PostgreSQL, Redis, MongoDB and S3 servers, which keep all their state in one directory.
+
+    Used as a context manager, this object starts and stops the servers.
 
     Args:
         directory: holds ports, passwords, data and logs. It is created if missing, and `down` keeps it.
         services: which of SERVICES to run; default: all.
         report: receives (service, message) for each step, from several threads.
-        may_download: let `up` install the server programs if they are missing.
-        unused: services that are neither run nor downloaded (required_servers.py); default: as at the last `up`.
+        may_download: whether `up` may install the server programs if they are missing.
+        unused: services that are neither run nor downloaded (required_servers.py). The default is the choice made at
+            the last `up`.
     """
 
     def __init__(
@@ -118,11 +121,12 @@ class Stack:
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:
         """Start the servers that are not running, and clean up after a crash.
 
-        Missing programs are installed first. A running server is restarted only if its program has changed.
-        On failure or interruption, the servers that this process has started are stopped again.
+        Missing programs are installed first. A running server is restarted only if its program has changed. On failure
+        or interruption, the servers that this process has started are stopped again.
 
         Args:
-            tell_clients: writes the passwords to where clients read them; called to finish an interrupted rotation.
+            tell_clients: a callback that writes the passwords to where clients read them. It is called to finish an
+                interrupted password change.
 
         Raises:
             StackError: a server did not start; the message includes the end of its log.
@@ -345,12 +349,14 @@ class Stack:
         return {f"TIERING_{name}": value for name, value in self._setting_values(two_databases=False).items()}
 
     def write_env(self, file: Path, more: Mapping[str, str] | None = None, given: Collection[str] = ()) -> None:
-        """Write the settings of this object's services as TIERING_* lines to a file that only its owner can read.
+        """Write the settings of the servers that this object runs to a file that only its owner can read.
+
+        The settings are written as TIERING_* lines.
 
         Args:
-            file: usually `.env`; its other lines are kept.
-            more: additional variables.
-            given: external services, whose URLs the user sets in the file or elsewhere.
+            file: the file to update, usually `.env`. Its other lines are kept.
+            more: additional variables to write.
+            given: the services for which the user provides their own server. Their URLs are not written.
         """
         variables = self.variables() | self.state.initial_variables() | dict(more or {})
         for service in given:
@@ -420,7 +426,10 @@ class Stack:
         return self.state.program(service) is not None and not (service == "mongo" and is_unfinished(self.state))
 
     def _switch_program(self, service: str, program: ServerProgram) -> None:
-        """Stop all servers of a service before recording its program: nodes of two versions must not mix."""
+        """Stop all servers of a service, and then record the new program that will run them.
+
+        Stopping first ensures that nodes of two different versions never run together.
+        """
         processes = self._find_processes(service) | (self._find_processes("replica") if service == "postgres" else {})
         self._stop_processes({name: process for name, process in processes.items() if is_running(process)})
         self.state.record_program(service, program)

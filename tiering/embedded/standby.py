@@ -26,15 +26,15 @@ TERMINATE_MILLISECONDS_MAX = 30_000
 
 
 class StandbyPostgres(EmbeddedPostgres):
-    """Replicates a primary until it is promoted, and then behaves as `EmbeddedPostgres`.
+    """A PostgreSQL standby that replicates a primary. Once promoted, it behaves like `EmbeddedPostgres`.
 
     Args:
-        state: the state of its own stack.
-        primary: the server that it replicates.
-        port: returns the port at which it reaches the primary.
-        label: its application_name on the primary.
-        slot: the replication slot that retains WAL for it.
-        name: as for `EmbeddedPostgres`.
+        state: The saved state of the embedded servers that this standby belongs to.
+        primary: The server to replicate.
+        port: A function that returns the port at which the standby reaches the primary.
+        label: The standby's application_name on the primary.
+        slot: The replication slot that retains WAL for the standby.
+        name: The name used for the standby's process, port, log and data directory.
     """
 
     def __init__(
@@ -108,10 +108,11 @@ class StandbyPostgres(EmbeddedPostgres):
 
     @override
     def _create_data_directory(self) -> None:
-        """Take a base backup into a temporary directory and rename it. The slot retains WAL from the backup's start.
+        """Create the standby's data directory, by taking a base backup into a temporary directory and renaming it.
 
-        pg_basebackup survives if its caller is killed, so an earlier one is disconnected first. Each attempt has its
-        own directory, because a disconnected pg_basebackup deletes its directory shortly afterwards.
+        The replication slot retains WAL from the backup's start. pg_basebackup keeps running if its caller is killed,
+        so any pg_basebackup left from an earlier attempt is disconnected first. Each attempt has its own directory,
+        because a disconnected pg_basebackup deletes its directory shortly afterwards.
         """
         self.drop_slot()
         self._primary.query("SELECT pg_create_physical_replication_slot(%s, true)", self.slot)

@@ -151,9 +151,10 @@ class StackState:
         return str(self._read("names").get(key, default))
 
     def change_secret(self, name: str, value: str = "") -> None:
-        """Start a rotation to the given or a generated password. The former one is kept until `forget_former_secrets`.
+        """Start changing the password `name` to `value`, or to a generated password if no value is given.
 
-        Until then, further calls change nothing, so an interrupted rotation resumes with the same password.
+        The old password is kept until `forget_former_secrets` is called. Until then, further calls change nothing, so
+        an interrupted change resumes with the same new password.
         """
         with self._mutex:
             record = self._load()
@@ -232,7 +233,10 @@ class StackState:
             entries.update(dict.fromkeys(sorted(services), True))
 
     def expected_processes(self) -> frozenset[str]:
-        """Return the services and Prefect's processes that `tiering up` runs; empty if it has never finished."""
+        """Return the names of the servers and Prefect processes that `tiering up` keeps running.
+
+        The result is empty if `tiering up` has never finished.
+        """
         return frozenset(self._read("expected"))
 
     def record_expected(self, names: Collection[str]) -> None:

@@ -244,7 +244,7 @@ def _with_ids(people: Sequence[DataSubject], space: str, texts: Iterable[tuple[D
 def _require_distinct(column: SubjectColumn, people: Sequence[DataSubject]) -> None:
     """Raise BadArgument if two people's IDs are different spellings of the same value.
 
-    Otherwise the second certificate would say that nobody was found.
+    If both were erased, the erasure certificate for the second ID would wrongly say that no data was found.
     """
     numbers: dict[TypedId, int] = {}
     for number, person in enumerate(people, 1):

@@ -21,13 +21,16 @@ SMALL_MESSAGE_BYTES = 1 << 14
 
 @dataclass(frozen=True, slots=True)
 class ServiceLimits:
-    """The service's limits.
+    """The resource limits of the lake service, through which PostgreSQL reads the Parquet files on S3.
 
     Attributes:
-        readers: how many sessions may read the lake at once (one fewer per role). Others wait up to `wait_seconds`.
+        readers: how many sessions may read from S3 at once. A single database role may use one fewer. Other sessions
+            wait up to `wait_seconds`.
         reader_bytes: the memory per reader: three quarters for DuckDB, and the rest for its cursors' pending rows.
-        sessions: how many sessions may be logged in. As many further connections may be logging in, or cancelling.
-        linger_seconds: how long a session stays a reader after a slice, since it usually reads the next at once.
+        sessions: how many sessions may be logged in. The same number of additional connections may be logging in or
+            sending a cancel request.
+        linger_seconds: how long a session keeps its reader slot after reading one time range, because it usually reads
+            the next range at once.
         idle_seconds: how long a session outside a transaction stays open. postgres_fdw reconnects by itself.
         stall_seconds: how long a client may be silent in a transaction, or accept no rows.
     """
@@ -44,7 +47,7 @@ class ServiceLimits:
 
 
 class ReaderPlaces:
-    """A semaphore for the slots that allow a session to read the lake.
+    """A semaphore that limits how many sessions may read Parquet files from S3 at the same time.
 
     If there is more than one slot, a single database role cannot take them all.
     """

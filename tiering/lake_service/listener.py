@@ -34,7 +34,10 @@ _REPORT_SECONDS = 10.0
 
 
 class LakeListener:
-    """Serves clients until it is closed. Raises SettingsError for an address in use, or an unusable certificate."""
+    """Accepts and serves the lake service's client connections until it is closed.
+
+    Raises SettingsError if the address is in use, or the TLS certificate is unusable.
+    """
 
     def __init__(
         self, settings: Settings, current_stores: Callable[[], Stores], usage: ServiceUsage, report: Reporter

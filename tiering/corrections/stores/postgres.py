@@ -182,7 +182,8 @@ class UnitRows:
     def _load_numbered_keys(self, lines: Sequence[bytes]) -> None:
         """Load keys as `load_keys` does, and add a column with each key's index in `lines`.
 
-        The text of a key cannot identify it, because that text depends on the session that wrote it.
+        The index is needed to identify a key, because a key's text form depends on the settings of the session that
+        wrote it.
         """
         self.load_keys(self.hot_table, [])
         self._run('ALTER TABLE {keys} ADD "line number" integer')

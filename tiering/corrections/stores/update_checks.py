@@ -243,7 +243,10 @@ def without_sensitive_checks(
 
 
 def require_repeatable(connection: Connection, dataset: Dataset, change: RowChange, tiered: Sequence[Dataset]) -> None:
-    """Raise BadQuery unless a user's SQL is valid, and gives a row the same result in any transaction and tier."""
+    """Check that the user's SQL for an update is valid, and gives a row the same result in any transaction and tier.
+
+    Raise BadQuery if it does not.
+    """
     alias = quote_name(dataset.name)
     # Text that closes the parenthesis cannot also be valid inside CASE. As in an UPDATE, WHERE refuses aggregates.
     tests = [f"(\n{change.condition}\n) AND CASE WHEN\n{change.condition}\nTHEN true END"]

@@ -327,7 +327,7 @@ class _ExpiryRun:
     def _leave_out_needed_rows(
         self, due: plan.DueUnit, span: Span, keys_by_unit: KeysByUnit, *, may_postpone: bool
     ) -> KeysByUnit:
-        """Remove from the selection the rows that other rows refer to by a foreign key.
+        """Exclude from a tenant's expiry the rows that other rows refer to by a foreign key.
 
         An ON DELETE action would change the referring rows, and an undo could not revert that.
         """

@@ -122,7 +122,7 @@ def undo_update(
 def _require_trigger_choice(request: CorrectionRequest, move: MoveRecord, suppress: Sequence[str]) -> None:
     """Raise Unsupported if a trigger was added or enabled after the update, and is not in `suppress`.
 
-    This rejects the whole undo before it can close an interrupted update.
+    The check runs first, so that a rejected undo does not mark an interrupted update as finished.
     """
     dataset = request.dataset
     chosen_names = {*move.update.suppressed_triggers, *suppress}

@@ -65,8 +65,8 @@ def list_caches(settings: ServerSettings) -> list[Path]:
     """List the directories in which servers may be installed, in order of preference.
 
     If a directory is configured, only it is listed. Otherwise the user's cache comes first, followed by a directory in
-    the Python environment, for when the home directory is read-only. Anyone who can write there can already change
-    Tiering's code.
+    the Python environment, for when the home directory is read-only. Running programs from the Python environment adds
+    no risk, because anyone who can write there can already change Tiering's code.
     """
     if settings.servers_dir is not None:
         return [Path(os.path.realpath(os.path.expanduser(settings.servers_dir)))]

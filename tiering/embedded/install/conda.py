@@ -49,7 +49,7 @@ def channel_url(settings: ServerSettings) -> str:
 
 
 def solve(settings: ServerSettings, platform: str) -> PackageLock:
-    """Choose the newest packages within the supported major versions that the channel has.
+    """Choose the newest server packages on the conda channel that are within the supported major versions.
 
     Raises:
         Unavailable: the channel cannot be reached, or has no such packages.

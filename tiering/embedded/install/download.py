@@ -37,12 +37,14 @@ def is_intact(package: LockedPackage, file: Path) -> bool:
 def download(
     packages: Sequence[LockedPackage], url: str, folder: Path, timeout: float, report: Callable[[str], None]
 ) -> None:
-    """Download packages from the channel at `url`. The first failure stops the others; partial files are kept.
+    """Download conda packages from the channel at `url`.
+
+    The first failure stops the other downloads. Partly downloaded files are kept.
 
     Raises:
-        NotOnMirror: the channel lacks one of them.
-        Unavailable: it cannot be reached, or sends nothing for `timeout` seconds several times in a row.
-        StackError: it sends a file with another hash.
+        NotOnMirror: the channel lacks one of the packages.
+        Unavailable: the channel cannot be reached, or sends nothing for `timeout` seconds several times in a row.
+        StackError: a downloaded file has the wrong hash.
     """
     exempt_own_servers(url)
     try:

@@ -234,9 +234,9 @@ def _fetch_archives(
 
 
 def _check_offline(lock: PackageLock, folder: Path, report: Report) -> PackageLock:
-    """Verify the archives in an offline folder, and return the package lock that they match.
+    """Verify the conda packages in a folder for offline installation, and return the lock file that they match.
 
-    This is the folder's own lock if the folder was filled with other packages than `lock` lists.
+    Normally that is `lock`. If the folder was filled with different packages, the folder's own lock file is returned.
     """
     from tiering.embedded.install.download import is_intact
 

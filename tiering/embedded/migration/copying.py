@@ -30,10 +30,10 @@ _INDEX_METADATA = ("v", "ns", "entryFormat", "background")
 
 
 def copy_and_compare(source_url: SecretStr, target_url: SecretStr, report: Callable[[str], None]) -> str:
-    """Copy collections, views, indexes and users; return a summary.
+    """Copy all collections, views, indexes and users to another MongoDB server, verify them, and return a summary.
 
     Raises:
-        StackError: MongoDB refused something, or holds something else than the source.
+        StackError: The target server refused a write, or its contents differ from the source's.
     """
     with MongoServer(source_url, "SecantusDB") as source, MongoServer(target_url, "MongoDB") as target:
         try:

@@ -67,10 +67,12 @@ def record_backup(state: StackState) -> None:
 
 
 def migrate(state: StackState, report: Callable[[str], None]) -> None:
-    """Migrate the directory if it needs it, or finish a migration that was killed. Its server must be stopped.
+    """Migrate an embedded database's directory from SecantusDB to MongoDB if needed, or finish a killed migration.
+
+    The directory's server must be stopped.
 
     Raises:
-        StackError: the copy failed or differs. The old directory is still in place.
+        StackError: Copying failed, or the copy differs from the original. The old directory is still in place.
     """
     mongo_dir = state.directory / "mongo"
     new_dir = state.directory / TARGET_NAME

@@ -33,12 +33,14 @@ _ZERO_OPTIME = Timestamp(0, 0)
 
 
 class MongoMember(EmbeddedMongo):
-    """A secondary that is filled by initial sync. Once promoted, it behaves as `EmbeddedMongo`.
+    """A MongoDB secondary in a simulated second region, which gets its data by an initial sync.
+
+    Once promoted, it behaves like `EmbeddedMongo`.
 
     Args:
-        state: the state of its own region.
-        primary: the server whose replica set it joins.
-        link: the link to that server.
+        state: The saved state of this region's embedded servers.
+        primary: The MongoDB server whose replica set this secondary joins.
+        link: The simulated network link to the primary.
     """
 
     def __init__(self, state: StackState, primary: EmbeddedMongo, link: RegionLink) -> None:
@@ -67,7 +69,10 @@ class MongoMember(EmbeddedMongo):
         return False
 
     def move_aside(self) -> Path:
-        """Rename the directory of the stopped server, and return its new path. The next start is an initial sync."""
+        """Rename the stopped MongoDB server's data directory, and return the new path.
+
+        At its next start, the server copies all data from the primary again (an initial sync).
+        """
         paths = (self._directory.with_name(f"{self.name}.before-sync-{number}") for number in itertools.count(1))
         return self._directory.rename(next(path for path in paths if not path.exists()))
 

@@ -13,11 +13,11 @@ from tiering.embedded.state import StackState
 
 
 class RedisReplicas(RedisCluster):
-    """One replica for each master of another region's cluster.
+    """The Redis servers of a simulated second region: one replica for each master in the primary region.
 
     Args:
-        state: the state of their own region.
-        primary_state: the state of the region that has the masters.
+        state: The saved state of the embedded servers in the replicas' region.
+        primary_state: The saved state of the embedded servers in the masters' region.
     """
 
     def __init__(self, state: StackState, primary_state: StackState) -> None:

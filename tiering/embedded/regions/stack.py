@@ -78,7 +78,8 @@ class RegionStack(Stack):
     def set_old_data_aside(self, epoch: int) -> None:
         """Rename the data directories of a former primary, so that the next `up` copies the data afresh.
 
-        Safe to repeat after an interruption: PostgreSQL's directory, which shows whether this is needed, moves last.
+        This is safe to repeat after an interruption. PostgreSQL's directory shows whether the renaming is needed, so it
+        is renamed last.
         """
         if not self.standby.was_primary():
             return
@@ -91,7 +92,10 @@ class RegionStack(Stack):
 
     @override
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:
-        """Start the link, then the replicas. A MongoDB that cannot replicate the primary gets an initial sync."""
+        """Start the simulated network link to the primary region, and then this region's replicas.
+
+        If the MongoDB replica cannot catch up with the primary, it copies all data again (an initial sync).
+        """
         member = self._services.get("mongo")
         with self._undone_on_error(), self.state.hold_lock():
             self.stop(OPLOG_FOLLOWER)

@@ -116,9 +116,10 @@ def describe_heap(connection: Connection, table: str) -> Heap | None:
 
 
 def pin_heap(connection: Connection, heap: Heap) -> None:
-    """Lock a table against replacement for this transaction. Raise TableReplaced if it was already replaced.
+    """Lock a PostgreSQL table so that it cannot be replaced during this transaction.
 
-    The transaction then prefers an index or a range to a scan of the whole table, and uses no parallel workers.
+    Raise TableReplaced if the table has already been replaced. The transaction is also set to avoid sequential scans
+    where possible, and to use no parallel workers.
     """
     statement = sql.SQL(
         """SET LOCAL enable_seqscan = off; SET LOCAL max_parallel_workers_per_gather = 0; SELECT FROM ONLY {} LIMIT 0;

@@ -573,10 +573,11 @@ def _toggle_fence(connection: Connection, table: str, verb: str) -> None:
 
 
 def vacuum_and_analyze(database: Postgres, tables: Sequence[str], parents: Sequence[str]) -> None:
-    """Vacuum the tables that lost rows, and analyze them and their parents, because statistics contain values.
+    """Vacuum the tables from which an erasure deleted rows, and analyze those tables and their parents.
 
-    Outside the hot tier there are no writers, so VACUUM FULL is used, which leaves no old rows in the pages. A large
-    table is not rewritten: that would lock it and hold a snapshot throughout.
+    ANALYZE is needed because the planner's statistics contain values from the rows. Tables outside the hot tier have no
+    writers, so VACUUM FULL is used, which leaves no old rows in the pages. A large table is not rewritten, because that
+    would lock the table and hold a snapshot throughout.
     """
     with ThreadPoolExecutor(PARALLEL_VACUUMS) as pool:
         shares = [tables[offset::PARALLEL_VACUUMS] for offset in range(PARALLEL_VACUUMS)]
@@ -603,7 +604,7 @@ def _run_on_tables(database: Postgres, tables: Sequence[str], statement: Callabl
 def clear_statistics(connection: Connection, columns: Sequence[str]) -> None:
     """Clear the statistics of each `schema.table.column`, because ANALYZE keeps the old ones for an empty table.
 
-    Those that the role may not clear stay, and the verification reports them.
+    If the role may not clear a column's statistics, they remain, and the verification of the erasure reports them.
     """
     for column in columns:
         if find_statistics_remedy(connection, column):

@@ -52,8 +52,8 @@ def set_marker(redis: HeatCounters, digest: str) -> None:
 def purge_stale_cache(redis: HeatCounters, digest: str, *, dry_run: bool) -> int:
     """Delete all cached results if Redis has missed an erasure, and return their number.
 
-    This is the case if the stored marker differs from `digest`. An erased person is known only by a hash, which cannot
-    be searched for in cached results.
+    Redis stores a hash of the erasures that were applied to it, and has missed one if that hash differs from `digest`.
+    All results must go, because Tiering knows an erased person only by a hash of the ID, which cannot be searched for.
     """
     if redis.url is None or read_marker(redis) == digest:
         return 0

@@ -291,12 +291,13 @@ def load(
     """Load the validated tables of one file in one transaction.
 
     `on_conflict` applies to rows whose key exists in any tier with other values: "refuse" the file, "skip" the row or
-    "replace" the values of the file's columns.
-    `on_partition` is called for each new partition; creating years of daily partitions takes minutes.
+    "replace" the values of the file's columns. `on_partition` is called for each new partition; creating years of daily
+    partitions takes minutes.
 
     Raises:
         SchemaMismatch: rows are invalid, duplicated or in conflict. The error gives their lines.
-        InDeepArchive: a unit must be restored before its rows can be compared; the restore has been requested.
+        InDeepArchive: a time range must be restored from S3 Deep Archive before its rows can be compared; the restore
+            has been requested.
     """
     assert on_conflict in CONFLICTS
     dataset = require_dataset(stores, tables[0].reader.target.name)

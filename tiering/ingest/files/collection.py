@@ -121,8 +121,9 @@ def _with_related_symbol(
 ) -> dict[str, Any]:
     """Return a Finnhub news article with its related symbol added as a field.
 
-    Releases up to 0.7 stored such articles without the symbol. So that their files can be loaded again, the symbol is
-    not part of the hash in `_id`, and an article that is stored without a symbol counts as unchanged.
+    Releases up to 0.7 stored such articles without the symbol. Loading the same files again must not create duplicates
+    or conflicts. The symbol is therefore not part of the hash in `_id`, and an article that is stored without a symbol
+    counts as unchanged.
     """
     if dataset.time_column != news.TIME or not news.has_related_symbols(reader.matched):
         return document

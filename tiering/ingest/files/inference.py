@@ -261,7 +261,8 @@ def _check_zone(reader: TableReader, sample: Batch) -> list[Question]:
 def _is_utc_by_default(reader: TableReader, field: ColumnInput) -> bool:
     """Return whether timestamps without a zone may be assumed to be UTC, and not a vendor's local time.
 
-    That is so if the header says UTC or GMT or is the dataset's own column name, or if the data has no `symbol`.
+    UTC is assumed if the column's header says UTC or GMT, if the header is the dataset's own column name, or if the
+    data has no `symbol` column.
     """
     name = " ".join(reader.layout.header[position] for position in field.positions)
     own_names = map(normalise_header, (field.column, reader.target.paths.get(field.column, field.column)))

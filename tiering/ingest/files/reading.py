@@ -38,8 +38,8 @@ class LoadTarget:
     """The destination of a load: a dataset's columns and its data quality rules (`expectations`).
 
     Attributes:
-        paths: for a collection, column → its path in a document.
-        zone: for a collection, the `time_zone` of its policy.
+        paths: for a MongoDB collection, maps each column to its field path in a document.
+        zone: for a MongoDB collection, the `time_zone` that the policy file sets for it.
     """
 
     name: str

@@ -47,21 +47,23 @@ The columns are text, except in Parquet and Arrow files.
 
 @dataclass(frozen=True, slots=True)
 class Sheet:
-    """One table of a file.
+    """One table in an imported file, such as a CSV file or a worksheet, independent of the file format.
 
     Attributes:
         name: the file name for messages, plus the member or worksheet if there are several.
         format_name: the detected format, such as `tab-separated text, GB18030`.
         separator: the field delimiter; empty if the format has none.
-        batches: reads the rows, given the number of rows to skip and the number of columns.
-        plain: opens the raw file after the skipped rows; returns None if PostgreSQL would parse it differently.
+        batches: a function that reads the rows, given the number of rows to skip and the number of columns.
+        plain: a function that opens the raw file after the skipped rows, for a direct COPY. It returns None if
+            PostgreSQL would parse the file differently.
         notes: other worksheets of the workbook that were skipped because they contain no table.
-        is_grid: the header is a row like any other, and there may be titles, blank rows and comments.
+        is_grid: whether the header is a row like any other, and there may be titles, blank rows and comments.
         encoding: the encoding of columns that store text as bytes; empty for UTF-8.
-        member: its name in a workbook, archive or JSON object, for `--sheet`.
-        symbol, zone: what the file's metadata says, if anything.
+        member: the table's name in a workbook, archive or JSON object, for `--sheet`.
+        symbol, zone: the stock symbol and time zone from the file's metadata, if any.
         remarks: how reshaping.py has changed the table.
-        lists: for a single JSON object, its lists of objects, which `--sheet` can select instead.
+        lists: if the file is a single JSON object, the lists of objects inside it. `--sheet` can load one of these
+            lists instead.
     """
 
     name: str

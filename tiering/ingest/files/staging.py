@@ -49,8 +49,9 @@ class DryRun:
     One instance is shared by all files, on one connection.
 
     Attributes:
-        is_shared: there are several tables, so the rows that each would write are kept for the next.
-        notes: what the counts do not show.
+        is_shared: whether the dry run covers several input tables. If so, the rows that each table would write are
+            kept, so that later tables are compared with them.
+        notes: remarks for the user about effects that the row counts do not show.
     """
 
     is_shared: bool

@@ -27,10 +27,11 @@ class ValidationSummary:
     """The result of validating a table.
 
     Attributes:
-        hours: pairs of an hour since the epoch and its row count. A compact array, because thousands of files may be
-            validated before the first is loaded. None if some timestamps can only be parsed by PostgreSQL.
-        is_plain: no value needs rewriting and every file column maps to a table column.
-        violations: quality rule → the number of rows that violate it, and their first line numbers.
+        hours: pairs of an hour since the epoch and its row count. They are stored in a compact array, because thousands
+            of files may be validated before the first is loaded. The value is None if some timestamps can only be
+            parsed by PostgreSQL.
+        is_plain: whether no value needs rewriting and every file column maps to a table column.
+        violations: for each data quality rule, the number of rows that violate it, and the first few line numbers.
         preview: the first rows, as parsed.
         remarks: the changes to values and the skipped rows that the user should know of.
     """

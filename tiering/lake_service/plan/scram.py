@@ -23,9 +23,9 @@ class ScramExchange:
     Raises Refusal if that message is malformed or attempts a downgrade.
 
     Args:
-        mechanism: the client's choice.
-        client_first: its first message.
-        certificate_hash: of the server's certificate; empty without TLS.
+        mechanism: the SCRAM mechanism that the client chose.
+        client_first: the client's first message.
+        certificate_hash: the hash of the server's certificate, or empty without TLS.
         entropy: 32 random bytes, for the salt and the nonce.
     """
 

@@ -53,11 +53,12 @@ def second_pass_flags(local: Sequence[int], shifts: Sequence[int], bar: int | No
 
     Args:
         local: the times of the series around the change, in the order of the file, ascending or descending.
-        shifts: for each row, the time between its two readings; zero outside the repeated hour.
-        bar: the length of a bar, if known.
+        shifts: for each row, the difference between the two instants that its local time can mean. It is zero outside
+            the repeated hour.
+        bar: the length of a price bar, if known.
 
     Returns:
-        A flag for each row of the repeated hour, or None if the order of the rows allows no reading or several.
+        A flag for each row of the repeated hour, or None if the order of the rows fits no assignment, or more than one.
     """
     rising = _ascending_readings(local, shifts, bar)
     falling = [flags[::-1] for flags in _ascending_readings(local[::-1], shifts[::-1], bar)]
@@ -115,11 +116,12 @@ def format_of(width: int) -> str:
 def choose_width(numbers: Collection[str], bar_seconds: int | None) -> int:
     """Infer the format of a column of numeric times of day, and return its width, such as 6 for HHMMSS.
 
-    The shortest format that fits every number is preferred. A longer format would put all rows just after midnight. It
-    counts as a second possible reading if it yields plausible times for bars of `bar_seconds`.
+    The shortest format that fits every number is preferred. Read in a longer format, the same numbers would all be
+    times just after midnight. The column counts as ambiguous if those times are also plausible for price bars that are
+    `bar_seconds` long.
 
     Raises:
-        ParseError: there are two readings.
+        ParseError: the column is ambiguous.
     """
     longest = max(map(len, numbers))
     shortest, *longer = (width for width in CLOCKS.values() if width >= longest)

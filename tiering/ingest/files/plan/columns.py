@@ -50,20 +50,20 @@ TableColumns = Sequence[tuple[str, str, bool]]
 
 @dataclass(frozen=True, slots=True)
 class ColumnOptions:
-    """The user's options for mapping columns.
+    """The user's options for mapping the columns of an imported file to the columns of a table.
 
     Attributes:
-        constants: table column → its value in every row (`--set`).
-        maps: file column → table column, optionally with a multiplier such as `*100` (`--map`).
-        kind: one of `KINDS`; if empty, the source is recognised by its columns.
-        hints: table column → a fallback value from the file's title or name.
-        header: names for the file's columns (`--header`).
-        sheets: the worksheets or members to load (`--sheet`); if empty, all.
-        skipped_rows: the lines to pass over before looking for the header (`--skip-rows`).
-        checks_amounts: refuse bars whose amount and volume do not fit their prices.
-        year_end: the month and day on which a fiscal year ends (`--year-end`).
-        text_format: "csv" or "json" (`--format`); if empty, the first character of a text file decides.
-        found: table column → the file columns that have a vendor's name for it.
+        constants: Maps a table column to the value that it has in every row (`--set`).
+        maps: Maps a file column to a table column, optionally with a multiplier such as `*100` (`--map`).
+        kind: The file's vendor format, one of `KINDS`. If empty, the format is recognized by its columns.
+        hints: Maps a table column to a fallback value taken from the file's title or name.
+        header: Names for the file's columns (`--header`).
+        sheets: The worksheets or archive members to load (`--sheet`). If empty, all are loaded.
+        skipped_rows: The number of lines to skip before looking for the header (`--skip-rows`).
+        checks_amounts: Whether to refuse price bars whose amount and volume do not fit their prices.
+        year_end: The month and day on which a fiscal year ends (`--year-end`).
+        text_format: "csv" or "json" (`--format`). If empty, the first character of a text file decides.
+        found: Maps a table column to the positions of the file columns that have a vendor's name for that column.
     """
 
     constants: Mapping[str, str]
@@ -85,9 +85,10 @@ class ColumnInput:
     """Says where one table column gets its values: from columns of the file, or from a constant.
 
     Attributes:
-        positions: the zero-based file columns: none for a constant, two for a separate date and time.
-        origin: the origin as shown to the user.
-        constant: the value of every row.
+        positions: the zero-based positions of the file columns. There are none for a constant, and two for a separate
+            date and time.
+        origin: a description, for the user, of where the values come from.
+        constant: the value for every row, if the column is a constant.
         factor: the multiplier that converts the file's unit to the table's; None if not yet known.
         unit: the unit as written in the header.
     """
@@ -236,7 +237,7 @@ def match_columns(
     `rows` are the file's first rows.
 
     Raises:
-        SchemaMismatch: columns are unknown or duplicated, or one is missing that cannot be a constant.
+        SchemaMismatch: columns are unknown or duplicated, or a column that cannot be filled with a constant is missing.
         BadArgument: --map or --ignore names a column that does not exist.
     """
     types = {name: pg_type for name, pg_type, _ in table}

@@ -23,7 +23,11 @@ class DatedRows:
 
 
 def find_dated_tables(document: Mapping[str, Any]) -> dict[str, DatedRows]:
-    """Read `{date: row}`, `{name: {date: row}}` or `{column: {date: value}}`. Return the tables by name, if any."""
+    """Extract the tables from a JSON object whose rows are keyed by date, and return them by name.
+
+    The supported shapes are `{date: row}`, `{name: {date: row}}` and `{column: {date: value}}`. Any other object gives
+    no tables.
+    """
     if not all(isinstance(value, dict) for value in document.values()):
         return {}
     if _has_dates(document):

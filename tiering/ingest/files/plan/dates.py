@@ -264,15 +264,15 @@ def _resolve_zone(text: str, fallback: tzinfo | None) -> tzinfo:
 
 @dataclass(slots=True)
 class DateOrderEvidence:
-    """Accumulates evidence for the order of day, month and year in a column.
+    """Examines the dates in an imported column to work out the order of day, month and year.
 
     Attributes:
         ambiguous: the dates whose format alone does not show the order.
         orders: the orders that are consistent with every date so far.
         short: the dates whose year has two digits.
         clock_numbers: the times of day that are written as numbers.
-        five_digits: a date of five digits, if there is one.
-        reason: how `choose` has broken a tie, as the end of a sentence.
+        five_digits: an example of a date that is written with five digits, if the column has any.
+        reason: a phrase for messages that explains how `choose` decided between several possible orders.
     """
 
     ambiguous: set[str] = field(default_factory=set)
@@ -363,7 +363,7 @@ def choose_first_year(texts: Collection[str], order: str) -> int:
     The dates are assumed to cover one continuous period.
 
     Raises:
-        ParseError: they could lie in either century.
+        ParseError: the dates could lie in more than one century.
     """
     days = {text: parsed.local for text in texts if (parsed := try_timestamp(text, order, 2000))}
     years = sorted({day.year % 100 for day in days.values()})

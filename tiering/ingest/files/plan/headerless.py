@@ -24,10 +24,12 @@ Cells = Sequence[str]
 
 
 def name_columns(rows: Sequence[Cells]) -> tuple[str, ...]:
-    """Name the columns: a date, optionally a symbol and a time, four prices, and optionally volume and amount.
+    """Infer the column names of a file of price bars that has no header, from the values in `rows`.
+
+    The expected columns are a date, optionally a symbol and a time, four prices, and optionally volume and amount.
 
     Raises:
-        ParseError: the values are not bars, or have two readings.
+        ParseError: The values are not price bars, or the columns could be named in more than one way.
     """
     columns = [list(map(str.strip, column)) for column in zip(*rows, strict=True)]
     names: list[str] = []
@@ -145,8 +147,9 @@ def _name_prices(
 ) -> tuple[list[str], list[str] | None]:
     """Label four price columns as open, high, low and close.
 
-    Return the names, and a second list with open and close swapped if that is plausible too, or else None. A bar
-    normally opens near the previous close. The usual column order is accepted unless the data contradicts it.
+    Return a pair. Its first item is the list of names. Its second item is the same list with open and close swapped if
+    that order is also plausible, and otherwise None. A bar normally opens near the previous close. The usual column
+    order is accepted unless the data contradicts it.
     """
     left, right = (index for index in range(4) if index not in extremes)
     names = dict(zip((*extremes, left, right), ("high", "low", "open", "close"), strict=True))

@@ -81,13 +81,15 @@ def _is_lone_value(cell: str) -> bool:
 def find_table(
     rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, is_grid: bool = True, known_header: int = 0
 ) -> SheetLayout:
-    """Find the header and the first data row. `names` replace the header, or supply a missing one.
+    """Find the header and the first data row among the first rows of an imported file.
 
-    Unless `is_grid`, the only row is the header. No row above `known_header` is part of the table.
+    `names`, if given, replace the header or supply a missing one. `is_grid` says that the file, like a CSV file or a
+    worksheet, may have titles and comments. Otherwise `rows` holds only the header. `known_header` is a row index above
+    which nothing belongs to the table.
 
     Raises:
-        SchemaMismatch: the columns of a file without a header are unclear, there are too many columns, or
-            several symbols are side by side.
+        SchemaMismatch: the columns of a file without a header are unclear, there are too many columns, or several
+            symbols are side by side.
     """
     width = max((len(row) for row in rows), default=0)
     if width > COLUMNS_MAX:

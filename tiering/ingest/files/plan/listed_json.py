@@ -22,7 +22,10 @@ def find_lists(document: Mapping[str, Any]) -> list[str]:
 
 
 def find_listed_tables(document: Mapping[str, Any], wanted_names: Collection[str]) -> dict[str, DatedRows]:
-    """Return the object's lists that are in `wanted_names` or REPORT_TYPES as tables, adding its `symbol` to rows."""
+    """Extract the lists of rows inside a JSON object as tables, keyed by the list's name.
+
+    Only lists named in `wanted_names` or REPORT_TYPES are used. The object's `symbol`, if any, is added to every row.
+    """
     tables = {}
     for name in find_lists(document):
         if name not in wanted_names and name not in REPORT_TYPES:

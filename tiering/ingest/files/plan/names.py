@@ -40,7 +40,10 @@ ROUND_REMEDY = "Use --round to round these values, which discards the extra digi
 
 
 class ParseError(ValueError):
-    """A value is invalid or ambiguous. The message adds any detail, and `remedy` names the option that resolves it."""
+    """Raised when a value in an imported file is invalid or ambiguous.
+
+    `remedy` names the command-line option that resolves the problem.
+    """
 
     def __init__(self, cause: str = "", remedy: str = "") -> None:
         super().__init__(cause)

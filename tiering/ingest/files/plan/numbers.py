@@ -34,11 +34,11 @@ _GROUPED = re.compile(r"\d{1,3}(?:([.,])\d{3})(?:\1\d{3})*|\d{1,2}(?:,\d{2})+,\d
 
 @dataclass(slots=True)
 class DecimalEvidence:
-    """Accumulates evidence for a file's decimal separator.
+    """Examines the numbers in an imported file to work out whether its decimal separator is `.` or `,`.
 
     Attributes:
-        signs: separator → a value that requires it.
-        ambiguous: separator → an ambiguous value, such as `1,234` or `1.234`.
+        signs: Maps a separator to an example value that is valid only with that decimal separator.
+        ambiguous: Maps a separator to an example value in which it could also separate thousands, such as `1,234`.
     """
 
     signs: dict[str, str] = field(default_factory=dict)
@@ -69,7 +69,7 @@ class DecimalEvidence:
         `separator` is the file's field delimiter.
 
         Raises:
-            ParseError: both are possible, or both are used.
+            ParseError: the numbers do not show which separator is meant, or some numbers require each of the two.
         """
         if len(self.signs) == 2:
             raise ParseError(f"{self.signs['.']} has a decimal point, but {self.signs[',']} has a decimal comma")
@@ -141,11 +141,12 @@ def decimal_places(number: str) -> int:
 
 
 def without_noise(number: str, scale: int, *, is_computed: bool = False) -> str:
-    """Remove digits beyond `scale` decimal places that come from a binary float. Keep any other digits.
+    """Remove the digits beyond `scale` decimal places if they are only rounding noise from a binary float.
 
-    `132.08999599999999` is the float64 next to 132.089996, `10.1099996567` is the float32 10.11 with ten decimal
-    places, and `0.009869999` is the float32 next to 0.00987. If `is_computed`, long numbers were computed from float32
-    values, so their digits beyond that precision are noise too. `values.read_numbers` restores whole float32 columns.
+    Any other digits are kept. For example, `132.08999599999999` is the float64 nearest to 132.089996, `10.1099996567`
+    is the float32 10.11 with ten decimal places, and `0.009869999` is the float32 nearest to 0.00987. If `is_computed`,
+    long numbers were computed from float32 values, so their digits beyond that precision are noise too. A column that
+    consists entirely of float32 values is handled by `values.read_numbers`.
     """
     value = float(number)
     digits = _significant_digits(number)

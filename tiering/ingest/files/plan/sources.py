@@ -91,18 +91,19 @@ EXTRAS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class SourceFormat:
-    """The file format of one data source.
+    """Describes the files of one market data vendor, so that `tiering load` can recognize and read them.
 
     Attributes:
         name: the value for `--source-kind`, and the default for the `source` column.
         signature: the set of columns that identifies this source.
         columns: aliases that apply only to this source.
         volume, amount: the multipliers to shares and yuan. They apply only in market CN.
-        units_hold_for: the bars for which these multipliers are certain. Others need the prices or the user.
+        units_hold_for: the kinds of price bars for which these multipliers are certain. For other bars, the units must
+            be inferred from the prices or given by the user.
         market: the only market that the source covers; empty if it covers several.
         positions: the column names of files without a header.
-        begins: a regular expression for the first value of such a file.
-        abbreviates: it writes volumes as 211.71K, whatever their unit.
+        begins: a regular expression for the first value of a file without a header.
+        abbreviates: whether the vendor abbreviates volumes, as in 211.71K, whatever their unit.
     """
 
     name: str

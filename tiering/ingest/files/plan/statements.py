@@ -60,10 +60,10 @@ _DATE = re.compile(r"(19|20)\d{6}|\w+[-/. 年]\w+[-/., 月]+\d.*")
 
 @dataclass(frozen=True, slots=True)
 class PeriodColumns:
-    """The layout of a statement with a column per period. Rows and columns count from zero.
+    """The layout of a financial statement that has one column per period. Rows and columns count from zero.
 
     Attributes:
-        periods: column → the last day of its period, or its year if `are_years`.
+        periods: maps each column to the last day of its period, or to its year if `are_years` is set.
         skipped: the headings of the columns that are not a period.
     """
 
@@ -135,7 +135,8 @@ def is_in_single_units(header: Sequence[str], cells: Sequence[str], largest: flo
 def suggest_source(header: Sequence[str], filled: Collection[str]) -> str:
     """Suggest a value for the `source` column, such as "balance_sheet", from the figures that a file contains.
 
-    Only `source` distinguishes the keys of the three statements of one period.
+    The value matters because the balance sheet, income statement and cash flow statement of one period have the same
+    key apart from `source`.
     """
     if "revenue" in filled:
         return "statements" if "total_assets" in filled else "income_statement"

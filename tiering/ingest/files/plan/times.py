@@ -140,7 +140,10 @@ def _to_iso_timestamp(text: str, pg_type: str, bars: BarGroup, notation: Notatio
 
 
 def _trading_day(parsed: dates.ParsedTimestamp, exchange: tzinfo | None, given_zone: tzinfo | None) -> datetime:
-    """Return a time on the day that a daily bar belongs to. Raises ParseError if that depends on an unknown zone."""
+    """Return a time that falls on the trading day to which a daily price bar's timestamp belongs.
+
+    Raises ParseError if the day depends on a time zone that is not known.
+    """
     local = parsed.local
     if local.time() == time():
         return local

@@ -85,16 +85,19 @@ class Notation:
     """How to read a file's numbers and timestamps.
 
     Attributes:
-        order: a key of `dates.ORDERS`; empty if no date needs one.
+        order: the order of day, month and year, as a key of `dates.ORDERS`. It is empty if no date is ambiguous.
         zone: the zone of naive timestamps; if None, the market's default or UTC.
-        is_rounded: round numbers with more digits than their column holds, instead of rejecting them.
-        first_year: two-digit years lie in the hundred years from this one; 0 if no date needs it.
-        clock_digits: the digits of a time of day as a number, from `clocks.CLOCKS`; 0 if there is none.
-        is_unix: numbers are Unix times even if they could be read as calendar digits.
-        repeated_hour: one of `PASSES`, for local times that occur twice and that the order of rows does not resolve.
-        bar_seconds: timeframes whose spelling does not give the length of a bar, with the length that the times show.
-        timeframes: numbers that stand for a timeframe, with the name that is stored instead.
-        has_float32: the closes are widened float32 values, from which the other prices may have been computed.
+        is_rounded: whether to round numbers with more digits than their column holds, instead of rejecting them.
+        first_year: the start of the hundred years in which two-digit years lie, or 0 if there are no such years.
+        clock_digits: the number of digits in times of day that are written as numbers (see `clocks.CLOCKS`), or 0 if
+            there are no such times.
+        is_unix: whether numbers are Unix times even if they could be read as calendar digits.
+        repeated_hour: which occurrence (one of `PASSES`) to choose for a local time that occurs twice when clocks go
+            back, if the order of the rows does not show it.
+        bar_seconds: the bar length inferred from the timestamps, for each timeframe whose name is ambiguous.
+        timeframes: the name to store for each timeframe that the file gives as a number.
+        has_float32: whether the closing prices are float32 values that were widened to float64, from which the other
+            prices may have been computed.
     """
 
     decimal: str = ""
@@ -326,8 +329,8 @@ def _float32_mask(wide: Any) -> Any:
 def _restore_float32(texts: Any, scale: int) -> Any:
     """Restore float32 values that were printed as float64, such as `10.109999656677246` for 10.11.
 
-    Return None if the column has no such values. If it has, exact binary fractions are shortened too, but only if they
-    are too long for the column or are the float32 of a price in cents.
+    Return None if the column has no such values. Otherwise, values that a float32 represents exactly are shortened too,
+    but only if they have too many digits for the column, or are the float32 form of a price in whole cents.
     """
     too_long = _exceed_scale(texts, scale).fill_null(False).to_numpy(zero_copy_only=False)
     if not too_long.any():
