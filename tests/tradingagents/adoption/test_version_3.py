@@ -217,37 +217,51 @@ def test_the_policy_overrides_the_inferred_layout(platform, dice, caplog):
     platform.assert_restores_twin()
 
 
-def test_shared_documents_are_erased_and_those_of_others_are_named(platform, dice):
-    def document(name, at=None, **fields):
-        return Sample(name, {"_id": new_id(BEGIN, dice)} | ({"created_at": at} if at else {}) | fields)
+def document(name, dice, at=None, **fields):
+    return Sample(name, {"_id": new_id(BEGIN, dice)} | ({"created_at": at} if at else {}) | fields)
 
-    shared = [document("chats", BEGIN, between=[ALICE, str(BOB)]), document("pairs", one=ALICE, other=BOB)]
-    others = [document("chats", BEGIN, between=[]), document("pairs", one=None)]
-    platform.insert([*accounts(), *shared, *others])
+
+def test_shared_documents_and_those_of_others_are_kept_and_named(platform, dice):
+    kept = [
+        document("chats", dice, BEGIN, between=[ALICE, str(BOB)]),
+        document("system_configs", dice, created_by=str(ALICE)),
+        document("notes", dice, BEGIN, updated_by=str(ALICE)),
+        document("notes", dice, BEGIN, author_id=str(BOB), shared_with=[str(ALICE)]),
+        document("teams", dice, user_id=str(BOB), invited=[ALICE]),
+        document("teams", dice, note=f"{'long ' * 50} {ALICE}"),
+    ]
+    own = document("notes", dice, BEGIN, author_id=str(ALICE))
+    platform.insert([*accounts(), *kept, own])
     platform.follow()
     platform.cool()
-    assert platform.site.tiering("erase", "--user", ALICE, "--verify").code == 3
     done = platform.erase(ALICE)
-    assert done.code == 0, done.json["text"]
-    assert ALICE.binary not in encrypted_bytes_in_use(platform)
-    platform.delete(accounts()[:1], platform.live)  # so that only the other user is known
+    assert (done.code, done.json["complete"]) == (3, False)
+    hits = {hit["place"]: hit["text"] for hit in done.json["proof"]["hits"]}
+    for name, text in (("chats", "1 document"), ("system_configs", "1 document"), ("notes", "2 documents")):
+        assert hits[f"originals of tradingagents.{name}"] == f"{text} with the ID"
+    assert hits["originals of tradingagents.teams"] == "2 documents with the ID"
+    assert str(ALICE) not in done.out
+    platform.delete(accounts()[:1], platform.live)
     platform.follow()
-    platform.delete([*shared, accounts()[0]], platform.twin)
+    platform.delete([own, accounts()[0]], platform.twin)
     platform.assert_restores_twin()
 
+
+def test_documents_are_erased_for_good_although_their_account_is_deleted(platform, dice):
     carol = ObjectId("67d0a1b2c3d4e5f60718293c")
-    bobs = document("teams", user_id=str(BOB), invited=[carol])
-    same_id = [Sample("lists", {"_id": 1, "of": [carol, BOB]}), Sample("counters", {"_id": 1})]
-    platform.insert([bobs, *same_id, document("teams", note=f"{'long ' * 50} {carol}")])
+    by_login = document("chat_log", dice, BEGIN, payload={"user_id": "alice"})
+    without_account = document("pairs", dice, one=carol)
+    platform.insert([*accounts(), by_login, without_account, document("pairs", dice, one=None)])
+    platform.insert([document("chat_log", dice, BEGIN + timedelta(days=1), payload={"user_id": "bob"})])
     platform.follow()
-    done = platform.erase(carol)
-    assert (done.code, done.json["complete"]) == (3, False)
-    assert {hit["place"]: hit["text"] for hit in done.json["proof"]["hits"]} == {
-        "originals of tradingagents.teams": "2 documents with the ID",
-        "originals of tradingagents.lists": "1 document with the ID",
-    }
-    assert str(carol) not in done.out
-    platform.delete(same_id[:1], platform.twin)  # a restore leaves it out all the same
+    platform.delete(accounts()[:1], platform.live)
+    for user in (ALICE, carol):
+        done = platform.erase(user)
+        assert done.code == 0, done.json["text"]
+    assert carol.binary not in encrypted_bytes_in_use(platform)
+    platform.follow()
+    assert platform.query("SELECT user_id FROM chat_log") == [{"user_id": str(BOB)}]
+    platform.delete([by_login, without_account, accounts()[0]], platform.twin)
     platform.assert_restores_twin()
 
 

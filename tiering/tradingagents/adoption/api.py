@@ -80,10 +80,9 @@ class FollowRound:
 
     def __str__(self) -> str:
         """Summarise in one line what was copied, and how far the copy lags behind the source."""
-        written = (
-            ", ".join(f"{result.dataset} {result.written:,}" for result in self.datasets if result.written)
-            or "nothing new"
-        )
+        saved = self.originals.new + self.originals.changed if self.originals else 0
+        written = ", ".join(f"{result.dataset} {result.written:,}" for result in self.datasets if result.written)
+        written = written or ("no converted rows" if saved else "nothing new")
         text = f"round {self.number}: {written}"
         if not (self.unexamined or self.question):
             text += f"; {plural(self.behind, 'document')} behind"
@@ -91,7 +90,7 @@ class FollowRound:
             text += f"; at least {plural(self.behind, 'document')} behind"
         if self.unexamined:
             text += f"; not fully examined: {', '.join(self.unexamined)}"
-        if self.originals and (saved := self.originals.new + self.originals.changed):
+        if saved:
             text += f"; {plural(saved, 'original')} saved"
         if self.deleted:
             counts = ", ".join(f"{name} {count:,}" for name, count in self.deleted.items())

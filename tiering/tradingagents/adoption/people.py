@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -134,8 +135,11 @@ def list_document_ids(stores: Stores, names: Collection[str]) -> dict[str, set[s
     own_rows = defaultdict[tuple[str, str], set[tuple[str, str | None]]](set)
     # An overwritten row shows again when the row that hides it is deleted.
     for row, document in stored.read_rows(has_hidden=True):
-        for name in people_of(stored.layout_of(row.namespace), try_decode(document) or {}).intersection(names):
-            if name != row.subject:
+        layout = stored.layout_of(row.namespace)
+        values = try_decode(document) or {}
+        for name in people_of(layout, values).intersection(names):
+            # Once the account is deleted, only its `_id` can tell that a document with a login name was erased.
+            if name != row.subject or name not in people_of(replace(layout, aliases={name: name}), values):
                 collection = split_namespace(row.namespace)[1]
                 own_rows[name, row.id] |= {(collection, row.subject), (collection, None)}
     if not own_rows:
@@ -220,8 +224,8 @@ def _find_names(
     stored: _StoredDocuments, namespace: str, document: bytes, names: Collection[str], find: FindNames
 ) -> set[str]:
     """Return which of the user IDs in `names` occur anywhere in a BSON document, whoever the document belongs to."""
-    owners, object_ids = find_people(stored.layout_of(namespace), try_decode(document) or {})
-    return (owners | object_ids).intersection(names).union(find(document))
+    ids = find_people(stored.layout_of(namespace), try_decode(document) or {})
+    return ids.intersection(names).union(find(document))
 
 
 def _find_leftovers(

@@ -41,10 +41,14 @@ In longer text, the ID counts only as a mention.
 
 _CONTAINERS = (dict, list)
 _OBJECT_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
-_OWNER_FIELD = re.compile(r"(?i)(user|owner)_?ids?$|^owner$")
+_USER_FIELD = re.compile(r"(?i)(user|owner)_?ids?$|^owner$")
+_OWNER_FIELD = re.compile(r"(?i)owner|(owner_?)?(user|owner)_?id")
+_VISITOR_FIELD = re.compile(r"(?i)(updat|modifi|edit|chang|review|approv|delet)ed_?by|shared|invit|editor|reader")
+"""Fields whose users have changed a document or may read it. That does not make the document theirs."""
+_URL_WITH_PASSWORD = re.compile(r"://[^\s/:@]*:[^\s/@]+@")
 _SECRET = re.compile(
     r"(?i:passw|pwd$|secret(?!ar)|(api|access|app|license|private)[_-]?key|credential|authorization|cookie|webhook|jwt"
-    r"|(^|[_-])token$)|[a-z]Token$"
+    r"|(^|[_-])token$)|[a-z]Token$|_KEY$"
 )
 
 
@@ -61,6 +65,7 @@ class CollectionLayout:
         aliases: Maps each known user name or user ID to the user's ID.
         is_confidential: Whether to encrypt all documents, and not only those with a field such as a password.
         time_format, time_zone: How to parse a timestamp that is not a BSON date. The default is ISO text in UTC.
+        is_shared: Whether the documents are settings for everybody, unless a top-level field names their owner.
     """
 
     keys: tuple[str, ...] = ()
@@ -70,6 +75,7 @@ class CollectionLayout:
     is_confidential: bool = False
     time_format: TimeFormat | None = None
     time_zone: str = ""
+    is_shared: bool = False
 
 
 class IdRange(NamedTuple):
@@ -100,9 +106,7 @@ def locate_document(
     key = _first_value(values, layout.keys)
     person = _first_value(values, layout.subjects)
     if person is None and layout.subjects:
-        owners, other_ids = find_people(layout, values)
-        candidates = owners or {text for text in other_ids if text in layout.aliases}
-        person = candidates.pop() if len(candidates) == 1 else None
+        person, _ = _find_owner(layout, values)
 
     # PostgreSQL's text cannot contain NUL.
     subject = None if person is None else layout.aliases.get(str(person), str(person)).replace("\0", "\ufffd")
@@ -110,55 +114,68 @@ def locate_document(
     return VersionReference(series, at, identity, digest_of(document), len(document), subject)
 
 
-def find_people(layout: CollectionLayout, values: Mapping[str, Any]) -> tuple[set[str], set[str]]:
-    """Return the IDs of a document's owners, and all ObjectIds in it, at any depth and also as text.
+def find_people(layout: CollectionLayout, values: Mapping[str, Any]) -> set[str]:
+    """Return everything in a document that may be a user's ID: its ObjectIds, and the values of fields like `user_id`.
 
-    The owners are in the layout's `subjects`, or else in fields with a name such as `owner_user_id`.
+    Fields at any depth count, and so do ObjectIds that are written as text.
     """
-    owners: set[str] = set()
-    object_ids: set[str] = set()
-    _collect_ids(values, owners, object_ids, is_owner=False)
-    if (stated := _first_value(values, layout.subjects)) is not None:
-        owners = {str(stated)}
-    elif (identity := str(values.get("_id"))) in object_ids and identity in layout.aliases:
-        owners = {identity}
-    return {layout.aliases.get(owner, owner) for owner in owners}, object_ids
+    return {layout.aliases.get(text, text) for text, _, _ in _list_ids(values)}
 
 
 def people_of(layout: CollectionLayout, values: Mapping[str, Any]) -> set[str]:
     """Return the user IDs whose erasure would delete this document.
 
-    If a user account owns the document, only its owners are returned, so that erasing one user never deletes another's
-    document. Otherwise, every ID in the document is returned.
+    Erasing one user must never delete another user's document, or one that several users share.
     """
     if not layout.subjects:
         return set()
-    owners, object_ids = find_people(layout, values)
-    return owners if any(map(_OBJECT_ID.fullmatch, owners)) else owners | object_ids
+    owner, unknown_ids = _find_owner(layout, values)
+    return unknown_ids if owner is None else {owner}
 
 
-def _collect_ids(value: Any, owners: set[str], object_ids: set[str], *, is_owner: bool) -> None:
+def _find_owner(layout: CollectionLayout, values: Mapping[str, Any]) -> tuple[str | None, set[str]]:
+    """Return the user to whom a document belongs: the one in its owner field, or else the only user that it names.
+
+    If the document names no known user, also return its ObjectIds, because one of them may be a deleted account.
+    """
+    owner_fields = (*layout.subjects, *filter(_OWNER_FIELD.fullmatch, values))
+    stated = _first_value(values, owner_fields)
+    if stated is None and layout.aliases.get(str(values.get("_id"))) == str(values.get("_id")):
+        stated = values["_id"]
+    if stated is not None and not isinstance(stated, _CONTAINERS):
+        return layout.aliases.get(str(stated), str(stated)), set()
+    if layout.is_shared:
+        return None, set()
+    ids = [(layout.aliases.get(text, text), is_user, is_visitor) for text, is_user, is_visitor in _list_ids(values)]
+    users = {text for text, is_user, _ in ids if is_user or text in layout.aliases}
+    candidates = {text for text, _, is_visitor in ids if not is_visitor}
+    if not users:
+        return None, candidates
+    return (users.pop() if len(users) == 1 and users <= candidates else None), set()
+
+
+def _list_ids(value: Any, *, is_user: bool = False, is_visitor: bool = False) -> Iterator[tuple[str, bool, bool]]:
+    """Yield each possible ID in a value, whether its field is named like `user_id`, and whether like `updated_by`."""
     if isinstance(value, dict):
         for name, item in value.items():
-            is_owner_field, ids_in_name = _read_field_name(name)
-            object_ids.update(ids_in_name)
-            _collect_ids(item, owners, object_ids, is_owner=is_owner_field)
+            is_user_field, is_visitor_field, ids_in_name = _read_field_name(name)
+            yield from ((text, False, is_visitor) for text in ids_in_name)
+            yield from _list_ids(item, is_user=is_user_field, is_visitor=is_visitor or is_visitor_field)
     elif isinstance(value, list):
         for item in value:
             if type(item) is not float:  # an embedding has thousands
-                _collect_ids(item, owners, object_ids, is_owner=is_owner)
+                yield from _list_ids(item, is_user=is_user, is_visitor=is_visitor)
     elif isinstance(value, str) or hasattr(value, "generation_time"):
         text = str(value)
-        if len(text) <= ID_TEXT_LENGTH_MAX:
-            object_ids.update(_OBJECT_ID.findall(text))
-            if is_owner and text:
-                owners.add(text)
+        if 0 < len(text) <= ID_TEXT_LENGTH_MAX:
+            found_ids = _OBJECT_ID.findall(text) or ([text] if is_user else [])
+            yield from ((found_id, is_user, is_visitor) for found_id in found_ids)
 
 
 @lru_cache(maxsize=10_000)
-def _read_field_name(name: str) -> tuple[bool, list[str]]:
-    """Return whether a field name denotes the document's owner, like `user_id`, and any ObjectIds in the name."""
-    return _OWNER_FIELD.search(name) is not None, _OBJECT_ID.findall(name)
+def _read_field_name(name: str) -> tuple[bool, bool, list[str]]:
+    """Return whether a field is named like `user_id`, whether like `updated_by`, and any ObjectIds in its name."""
+    return bool(_USER_FIELD.search(name)), bool(_VISITOR_FIELD.search(name)), _OBJECT_ID.findall(name)
 
 
 def created_at(values: Mapping[str, Any]) -> datetime | None:
@@ -174,23 +191,27 @@ def storable_key(text: str) -> str:
 
 
 def has_secret(value: Any) -> bool:
-    """Return whether a document has a non-empty field, at any depth, whose name suggests a secret like `password`.
+    """Return whether a document seems to contain a secret, at any depth.
 
-    Only strings, binary values, subdocuments and arrays count.
+    That is a non-empty field with a name like `password`, a pair like `{name: "api_key", value: "…"}`, or a URL that
+    includes a password.
     """
+    if isinstance(value, str):
+        return "@" in value and _URL_WITH_PASSWORD.search(value) is not None
     if isinstance(value, list):
         return any(map(has_secret, value))
     if isinstance(value, dict):
+        if value.get("value") and any(is_secret_name(str(value.get(label))) for label in ("name", "key")):
+            return True
         for name, item in value.items():
-            if _is_secret(name) and item and isinstance(item, str | bytes | dict | list):
-                return True
-            if isinstance(item, _CONTAINERS) and has_secret(item):
+            if item and isinstance(item, str | bytes | dict | list) and (is_secret_name(name) or has_secret(item)):
                 return True
     return False
 
 
 @lru_cache(maxsize=10_000)
-def _is_secret(name: str) -> bool:
+def is_secret_name(name: str) -> bool:
+    """Return whether a field's name suggests a secret, such as a password, a key or a webhook."""
     return _SECRET.search(name) is not None
 
 

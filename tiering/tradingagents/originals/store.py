@@ -20,6 +20,7 @@ from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.integrity import require_reconciled
 from tiering.lifecycle.plan import ErasureRegistry
 from tiering.model import Policies
+from tiering.model.subjects import TypedId
 from tiering.model.text import plural
 from tiering.policy.trading_names import ORIGINALS, is_originals
 from tiering.stores.opening import Stores
@@ -39,8 +40,12 @@ from tiering.tradingagents.originals.plan import (
 )
 from tiering.tradingagents.originals.stores import ledger
 from tiering.tradingagents.originals.stores.documents import identity_of, try_decode
+from tiering.tradingagents.plan.originals import ERASED_DOCUMENTS
 
 HOW_TO_ADD = f"Copy the dataset `{ORIGINALS}` from {SHIPPED.parent / 'policies.yaml'} into the policy file."
+
+
+UNIQUE_ID_LENGTH_MIN = 16
 
 
 def has_originals(policies: Policies) -> bool:
@@ -53,6 +58,10 @@ def is_erased(
 ) -> bool:
     """Return whether a document belongs to a person who has been erased. `values` is the decoded document."""
     names = people_of(layout, values) | ({ref.subject} if ref.subject else set())
+    # An erasure records the `_id`s of the documents that have only a login name. A short `_id` may be used again.
+    has_unknown_owner = ref.subject and ref.subject not in layout.aliases and len(ref.id) >= UNIQUE_ID_LENGTH_MIN
+    if has_unknown_owner and registry.recognize(TypedId(ERASED_DOCUMENTS, ref.id)):
+        return True
     # Both times count: a local time that is stored as UTC can be hours later than an erasure that followed it.
     times = {ref.at, created_at(values) or ref.at}
     return any(registry.covers(name, at) for name, at in product(names, times))

@@ -6,6 +6,12 @@ import hashlib
 from datetime import datetime
 from typing import NamedTuple
 
+from tiering.model.subjects import PARENT_KEY_PREFIX
+from tiering.policy.trading_names import ORIGINALS
+
+ERASED_DOCUMENTS = PARENT_KEY_PREFIX + ORIGINALS
+"""The kind of ID under which an erasure records the `_id`s of the documents that it found by their contents."""
+
 DELETED = "deleted"
 WITHHELD = "withheld"
 """The placeholder that replaces a document's hash if the document exists but could not be saved.

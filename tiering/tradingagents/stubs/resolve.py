@@ -11,14 +11,21 @@ from functools import cached_property
 from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.plan import ErasureRegistry
 from tiering.lifecycle.planning import require_dataset
-from tiering.model.subjects import PARENT_KEY_PREFIX, TypedId
+from tiering.model.subjects import TypedId
 from tiering.policy.spans import EPOCH
 from tiering.policy.trading_names import ORIGINALS
 from tiering.query import BoundFilter
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import relation_exists
 from tiering.tradingagents.original_rows import VALUES_LISTED_MAX, VERSION, select_rows
-from tiering.tradingagents.plan.originals import DELETED, WITHHELD, Original, VersionReference, digest_of
+from tiering.tradingagents.plan.originals import (
+    DELETED,
+    ERASED_DOCUMENTS,
+    WITHHELD,
+    Original,
+    VersionReference,
+    digest_of,
+)
 from tiering.tradingagents.stubs.plan.manifest import (
     MASK,
     MICROSECOND,
@@ -30,8 +37,6 @@ from tiering.tradingagents.stubs.plan.manifest import (
 )
 
 MEMBERS_AT_ONCE = 20_000
-_ERASED_DOCUMENTS = PARENT_KEY_PREFIX + ORIGINALS
-"""The kind of ID under which an erasure records the `_id`s of saved documents whose contents named the person."""
 
 
 @dataclass(slots=True)
@@ -166,7 +171,7 @@ class StubResolver:
 
         The erasure may have found the document by its contents, and not by its user ID.
         """
-        return self._is_erased(member) or bool(self._registry.recognize(TypedId(_ERASED_DOCUMENTS, member.id)))
+        return self._is_erased(member) or bool(self._registry.recognize(TypedId(ERASED_DOCUMENTS, member.id)))
 
     def _is_erased(self, member: StubMember | VersionReference) -> bool:
         """Return whether an archived document belongs, or may belong, to a person who has been erased."""

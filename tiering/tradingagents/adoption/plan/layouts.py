@@ -49,6 +49,10 @@ In these, a secret can be under any field name, as in `{name: "token", value: "â
 """
 
 
+_SHARED = re.compile(rf"{_SETTINGS.pattern}|^system_|provider|catalog|template|categories|groupings")
+"""A pattern for the names of collections that configure the whole platform, whichever user has created an entry."""
+
+
 @dataclass(frozen=True, slots=True)
 class LayoutRecord:
     """The storage settings (layout) with which a collection was last copied, and how they were chosen.
@@ -92,10 +96,13 @@ def build_layout(collection: str, time: str, time_format: TimeFormat | None, rul
     """
     is_confidential = not time or _SETTINGS.search(collection) is not None
     layout = CollectionLayout((), time, rule.subject or SUBJECTS, {}, is_confidential, time_format, rule.time_zone)
+    layout = replace(layout, is_shared=_SHARED.search(collection) is not None)
     return layout if rule.encrypt is None else replace(layout, is_confidential=rule.encrypt)
 
 
 def layout_of(collection: str) -> CollectionLayout:
     """Return the built-in storage settings for a collection. Unknown collections are encrypted by default."""
     subjects = ("_id",) if collection == "users" else SUBJECTS
-    return HISTORY.get(collection) or CollectionLayout(subjects=subjects, is_confidential=collection not in OPEN_STATE)
+    is_shared = _SHARED.search(collection) is not None
+    state = CollectionLayout(subjects=subjects, is_confidential=collection not in OPEN_STATE, is_shared=is_shared)
+    return HISTORY.get(collection) or state

@@ -21,6 +21,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from tiering.ingest.files.plan import ParseError, symbol_of
+from tiering.tradingagents.originals.plan import is_secret_name
 
 Document = Mapping[str, Any]
 
@@ -48,7 +49,6 @@ AHEAD_MIN = timedelta(hours=7)
 _HONG_KONG = re.compile(r"\d{4,5}|\d{1,5}\.hk|hk\.?\d{1,5}", re.IGNORECASE)
 _SHENZHEN_UNPADDED = re.compile(r"[1-3]\d{3}")
 _BOOKKEEPING = frozenset(("_id", "full_symbol", "version"))
-_SECRET = re.compile(r"passw|secret|api_?key|private_?key|credential|jwt|(^|_)token$", re.IGNORECASE)
 
 _quoted = JSONEncoder(ensure_ascii=False).encode
 
@@ -180,15 +180,10 @@ def fields_except(document: Document, *names: str) -> dict[str, Any]:
 def without_secrets(value: Any) -> Any:
     """Remove passwords, keys and tokens at any depth."""
     if isinstance(value, Mapping):
-        return {name: without_secrets(item) for name, item in value.items() if not _is_secret(str(name))}
+        return {name: without_secrets(item) for name, item in value.items() if not is_secret_name(str(name))}
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
         return [without_secrets(item) for item in value]
     return value
-
-
-@lru_cache(maxsize=10_000)
-def _is_secret(name: str) -> bool:
-    return _SECRET.search(name) is not None
 
 
 def event_id_of(document: Document) -> str:
