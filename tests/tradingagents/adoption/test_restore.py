@@ -245,10 +245,9 @@ def test_a_login_that_cannot_see_stubs_follows_only_until_the_first_trim(site):
 
 @pytest.mark.slow
 def test_a_trimmed_document_that_is_erased_by_its_contents_is_not_lost_but_erased(site):
-    name = site.database.trader
-    admin = site.other.users.find_one({"username": "admin"})["_id"]
+    name = "67d0a1b2c3d4e5f60718293c"  # no account has this ID, so the copy of the report has no `subject`
     old = {"stock_symbol": "600000", "created_at": LATE.replace(year=2020)}
-    site.direct.analysis_reports.insert_many([old | {"readers": [name, admin]}, old | {"readers": []}])
+    site.direct.analysis_reports.insert_many([old | {"authors": [name]}, old | {"authors": []}])
     bar = {"symbol": "510300", "code": "510300", "data_source": "tushare", "close": 4.0, "volume": 1.0, "amount": 400.0}
     site.direct.etf_daily_quotes.insert_many(bar | {"trade_date": f"2020-01-0{day}"} for day in range(1, 6))
     site.follow()
@@ -260,5 +259,5 @@ def test_a_trimmed_document_that_is_erased_by_its_contents_is_not_lost_but_erase
     certificate = erase_person(site.stores, DataSubject(name), "request 1", "test", NOW)
     assert not [hit for hit in certificate["proof"]["hits"] if "originals" in hit["place"]]
     assert (site.follow().deleted, site.differences()) == ({}, {})
-    assert [report["readers"] for report in site.through.analysis_reports.find()] == [[]]
+    assert [report["authors"] for report in site.through.analysis_reports.find()] == [[]]
     assert len(list(site.through.etf_daily_quotes.find({"code": "510300"}))) == 5
