@@ -44,7 +44,7 @@ class RangeRun:
 
 
 class ArchiveCoverage:
-    """Lists the gap-free stretches of a WAL or oplog archive, and caches the long stretches between calls.
+    """Lists the gap-free ranges of a WAL or oplog archive, and caches the long ranges between calls.
 
     Thread-safe, because a cached stretch is never changed.
     """
@@ -57,7 +57,7 @@ class ArchiveCoverage:
         self._relist_at = -math.inf
 
     def list_runs(self, vault: Vault, since: str = "") -> list[RangeRun]:
-        """Return the gap-free stretches of archived WAL or oplog in order.
+        """Return the gap-free ranges of archived WAL or oplog in order.
 
         Stretches that end before the position `since` may be left out.
         """

@@ -165,7 +165,7 @@ class DatasetMap:
     def strip(self, width_min: float) -> list[StripPiece]:
         """Return the segments of the dataset's timeline bar: tiers first, then gaps, holds and quarantines.
 
-        Each stretch of one tier is widened by `width_min`, or a week of hot data would be invisible beside ten years of
+        Each range of one tier is widened by `width_min`, or a week of hot data would be invisible beside ten years of
         cold data.
         """
         if not len(self.units):

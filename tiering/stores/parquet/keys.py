@@ -16,7 +16,7 @@ WORDS_MAX = 1 << 15
 _WORD_BYTES_MAX = 6 << 20
 _DICTIONARIES_KEPT = 4
 _ASCENDING_ROWS_MIN = 100
-"""The average length of already sorted stretches of keys above which a merge sort is faster than a radix sort.
+"""The average length of already sorted runs of keys above which a merge sort is faster than a radix sort.
 
 Rows that are read from compressed warm tables arrive in such stretches.
 """

@@ -88,7 +88,7 @@ class WalReceiver:
     The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing. If
     Tiering writes no heartbeat rows, an empty commit every `MARK_SECONDS` advances the latest recoverable time.
 
-    `application_name` identifies the receiver in synchronous_standby_names. `report` is told about gaps and
+    `application_name` identifies the receiver in synchronous_standby_names. `report` is called for gaps and
     reconnections. `require_owner` is called whenever the URL leads to a different cluster, and must raise if that
     cluster may not write to the repository.
     """
