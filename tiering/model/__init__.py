@@ -253,6 +253,8 @@ class Dataset:
         replica_lag_seconds: The replica lag above which bulk writes pause, or 0 to never pause.
         append_only: Whether the dataset has no key, so that no row replaces another. `key` is then the time column
             alone.
+        move_when: The condition that an old row must meet to be moved, as SQL or as a MongoDB filter in Extended JSON.
+            Empty if all old rows move. A child dataset has none, because its rows follow their parent row.
     """
 
     name: str
@@ -294,6 +296,7 @@ class Dataset:
     time_epoch: int = 0
     time_shift: int = 22
     time_tick: int = 1
+    move_when: str = ""
 
     @property
     def is_tiered(self) -> bool:

@@ -35,6 +35,7 @@ from tiering.policy import (
     adoption,
     backups,
     gateway,
+    move_when,
     recovery,
     regions,
     scaling,
@@ -78,6 +79,7 @@ OPTIONAL_KEYS = (
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", *SNOWFLAKE_KEYS, "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
+    move_when.KEY,
 )
 
 NAME_LENGTH_MAX = 40
@@ -86,6 +88,8 @@ NAME_LENGTH_MAX = 40
 _DATASET_NAME = re.compile(r"[a-z][a-z0-9_]*")
 _COLUMN_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,62}")
 _DEPTH_MAX = 6
+_FILTER_DEPTH_MAX = 20
+"""The limit within `move_when`, because each `$or` or `$and` of a MongoDB filter takes two levels."""
 
 
 def parse_policies(text: str, file: str) -> Policies:
@@ -200,6 +204,9 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
     if "tenant_retention" in fields:
         rule = read_tenant_retention(fields["tenant_retention"], dataset, at / "tenant_retention")
         dataset = replace(dataset, tenant_retention=rule)
+    if move_when.KEY in fields:
+        condition = move_when.read_move_when(fields[move_when.KEY], dataset, at / move_when.KEY)
+        dataset = replace(dataset, move_when=condition)
     return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
 
 
@@ -519,15 +526,15 @@ def _load_yaml(text: str, at: PolicyKey) -> object:
         raise at.error(f"the file is not YAML: {exc}") from None
 
 
-def _check_node(node: yaml.Node, at: PolicyKey, depth: int) -> None:
-    if depth > _DEPTH_MAX:
-        raise at.error(f"the YAML is nested too deeply. Use at most {_DEPTH_MAX} levels")
+def _check_node(node: yaml.Node, at: PolicyKey, depth: int, depth_max: int = _DEPTH_MAX) -> None:
+    if depth > depth_max:
+        raise at.error(f"the YAML is nested too deeply. Use at most {depth_max} levels")
     if isinstance(node, yaml.ScalarNode) and node.tag.endswith(":timestamp"):
         if not re.search(r"(Z|[+-]\d\d?(:?\d\d)?)$", node.value[10:].strip()):
             raise at.error(f"timestamp {node.value} has no time zone", f"Write {node.value[:10]}T00:00:00Z.")
     elif isinstance(node, yaml.SequenceNode):
         for index, item in enumerate(node.value):
-            _check_node(item, at / index, depth + 1)
+            _check_node(item, at / index, depth + 1, depth_max)
     elif isinstance(node, yaml.MappingNode):
         keys: set[str] = set()
         for key, value in node.value:
@@ -541,7 +548,9 @@ def _check_node(node: yaml.Node, at: PolicyKey, depth: int) -> None:
                     f"the file has a duplicate key in line {key.start_mark.line + 1}", "Remove one of the two entries."
                 )
             keys.add(key.value)
-            _check_node(value, at / key.value, depth + 1)
+            _check_node(
+                value, at / key.value, depth + 1, _FILTER_DEPTH_MAX if key.value == move_when.KEY else depth_max
+            )
 
 
 def _hash_policies(policies: Policies) -> str:

@@ -21,6 +21,7 @@ from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import execute, fetch_value, identifier
 from tiering.stores.postgres.hypertables.chunks import estimate_compressed_rows, list_chunks, measure_chunks
 from tiering.stores.postgres.rows import catalog, links
+from tiering.stores.postgres.rows.move_when import may_move_condition
 
 COUNTED_MAX = 20_000
 """The number of rows up to which a time range is counted exactly. Larger ranges get PostgreSQL's estimate."""
@@ -30,7 +31,14 @@ ESTIMATED_MIN = 100
 
 
 def movable_rows_condition(dataset: Dataset, unit: Unit) -> sql.Composed:
-    """Return the SQL condition that selects the rows which a move of this time range takes out of the table."""
+    """Return the SQL condition that selects the rows which a move of this time range takes out of the table.
+
+    Run it inside `condition_settings`, because it includes the dataset's `move_when`.
+    """
+    return sql.SQL("{} AND {}").format(_due_rows_condition(dataset, unit), may_move_condition(dataset))
+
+
+def _due_rows_condition(dataset: Dataset, unit: Unit) -> sql.Composed:
     return sql.SQL("{} AND {}").format(times.unit_condition(unit, dataset), _parent_left_condition(dataset, unit))
 
 
@@ -52,7 +60,7 @@ def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dic
         return {}
     if catalog.has_index(connection, table, [dataset.time_column]):
         units = _iter_units(connection, dataset, table, grid)
-        return +Counter({unit: count_rows(connection, table, movable_rows_condition(dataset, unit)) for unit in units})
+        return +Counter({unit: count_rows(connection, table, _due_rows_condition(dataset, unit)) for unit in units})
     counts = Counter[Unit]()
     for at, count in (
         partitions.late_counts(connection, dataset, grid.odd_edges)

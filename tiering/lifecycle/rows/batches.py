@@ -28,6 +28,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute
 from tiering.stores.postgres.hypertables.compressed_writes import lift_decompression_limit, skip_invalidation
 from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.rows import catalog, links
+from tiering.stores.postgres.rows.move_when import use_condition_settings
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 from tiering.stores.postgres.time_settings import set_database_times
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
@@ -64,6 +65,7 @@ class BatchConnection:
             change.
         is_by_position: Whether batches select rows by `ctid`, in which case PostgreSQL must not use a BRIN index
             instead.
+        has_move_when: Whether the batches' conditions include the dataset's `move_when`.
         size: The number of rows for the next batch.
     """
 
@@ -76,6 +78,7 @@ class BatchConnection:
     progress: Progress
     may_empty_chunks: bool = False
     is_by_position: bool = False
+    has_move_when: bool = False
     size: int = ROWS_FIRST
     _latency: float = float("inf")
 
@@ -116,6 +119,8 @@ class BatchConnection:
             if self.may_empty_chunks:
                 lift_decompression_limit(connection)
                 skip_invalidation(connection)
+            if self.has_move_when:
+                use_condition_settings(connection)
             started_at = time.perf_counter()
             count = move(connection)
 
@@ -142,6 +147,8 @@ class BatchConnection:
             if has_constraints:
                 set_database_times(connection)  # the cursor is filled at the commit
             declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid, {} FROM {} {} WHERE {}"
+            if self.has_move_when:
+                use_condition_settings(connection)
             execute_format(connection, declare, size, table, sql.Identifier(self.dataset.name), where)
         while True:
             with self.transaction() as connection:

@@ -27,6 +27,7 @@ from tiering.stores.ledger.takeover import mark_undone
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog, links, sealed, transfer
+from tiering.stores.postgres.rows.move_when import condition_settings
 from tiering.stores.postgres.value_sizes import has_toast_data
 
 log = logging.getLogger(__name__)
@@ -74,7 +75,8 @@ def seal_rows(
                 on_fenced(context, connection, table)
             size = partitions.size_bytes(connection, table)
 
-    if linked_rows.tied:
+    # With `move_when`, rows that are linked to a waiting row wait with it, which is normal.
+    if linked_rows.tied and not context.dataset.move_when:
         _report_tied_rows(context, linked_rows, is_whole_unit=is_empty and is_complete)
     if not is_empty:
         return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
@@ -158,6 +160,7 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
         is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
     batches.may_empty_chunks = not is_heap
     batches.is_by_position = not is_by_time
+    batches.has_move_when = bool(dataset.move_when)
     is_large = context.record.row_count > UNINDEXED_ROWS_MAX
 
     for _ in range(PASSES):
@@ -166,7 +169,8 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
             # one, which needs a primary key. An empty table fills faster without that index.
             needs_key = is_large or partitions.has_rows(connection, sealed_table)
             replaces = is_unique and needs_key and sealed.add_primary_key(connection, sealed_table, dataset)
-            linked_rows = links.find_linked_rows(connection, dataset, movable_rows, pairs_max=LINKED_PAIRS_MAX)
+            with condition_settings(connection, dataset):
+                linked_rows = links.find_linked_rows(connection, dataset, movable_rows, pairs_max=LINKED_PAIRS_MAX)
         for groups in batches.pack_groups(linked_rows.groups):
             group_rows = transfer.ctid_condition(list(chain.from_iterable(groups)))
             _move_batch(batches, sql.SQL("{} AND {}").format(group_rows, movable_rows), is_heap, replaces)
@@ -180,7 +184,7 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
         for condition in conditions:
             if not _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces):
                 is_complete = False
-        with batches.transaction() as connection:
+        with batches.transaction() as connection, condition_settings(connection, dataset):
             # Because of the LIMIT, the planner would prefer a sequential scan to a BRIN index.
             execute(connection, "SET LOCAL enable_seqscan = off")
             # The OFFSET discounts the rows that foreign keys tie to other units, which are expected to stay.

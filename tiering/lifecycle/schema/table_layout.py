@@ -36,6 +36,7 @@ from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows, read_primary_key, referencing_keys
 from tiering.stores.postgres.rows.links import drop_constraints_hint
+from tiering.stores.postgres.rows.move_when import find_condition_obstacles
 from tiering.stores.postgres.rows.obstacles import find_key_obstacles
 from tiering.stores.postgres.rows.sealed import create_companions
 
@@ -95,13 +96,15 @@ class TableLayout:
         """List what makes it unsafe to move any rows of this table. The cost hardly depends on the number of
         partitions.
         """
-        return inventory.find_table_obstacles(connection, self.dataset, TablePart.PARENT)
+        obstacles = inventory.find_table_obstacles(connection, self.dataset, TablePart.PARENT)
+        return [*obstacles, *find_condition_obstacles(connection, self.dataset)]
 
     def find_batch_obstacles(self, connection: Connection) -> list[Obstacle]:
         """List what makes it unsafe to delete rows from this table in batches in order to move them, such as a DELETE
         trigger.
         """
         obstacles = inventory.find_table_obstacles(connection, self.dataset, TablePart.ROWS)
+        obstacles += find_condition_obstacles(connection, self.dataset)
         return [*obstacles, *find_key_obstacles(connection, self.dataset)]
 
     def find_stuck_partitions(self, connection: Connection) -> list[Obstacle]:
@@ -326,6 +329,7 @@ def require_detachable(connection: Connection, dataset: Dataset, partition: str 
     Without a partition, check instead whether newly written rows can be moved out of the table in a single statement.
     """
     obstacles = inventory.find_table_obstacles(connection, dataset, TablePart.PARENT)
+    obstacles += find_condition_obstacles(connection, dataset)
     if partition:
         obstacles += inventory.find_partition_obstacles(connection, dataset, partition)
     reject_blocking("move rows of", dataset.name, obstacles)
@@ -334,10 +338,11 @@ def require_detachable(connection: Connection, dataset: Dataset, partition: str 
 def require_deletable(stores: Stores, dataset: Dataset) -> None:
     """Raise SchemaMismatch if a DELETE from the hot table might cascade or miss rows.
 
-    Risks that the user can accept in the policy file are not considered.
+    Risks that the user can accept in the policy file are not considered. Neither is `move_when`, which a DELETE does
+    not evaluate.
     """
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        obstacles = find_family_obstacles(connection, dataset)
+        obstacles = find_family_obstacles(connection, replace(dataset, move_when=""))
         reject_blocking("take rows from", dataset.name, (obstacle for obstacle in obstacles if not obstacle.name))
         # A key to a single partition does not pause the dataset, but cascades like any other.
         if not moves_by_rows(connection, dataset) and (keys := referencing_keys(connection, dataset.hot_table)):
