@@ -17,7 +17,7 @@ from itertools import chain
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from tiering import errors
-from tiering.erasure import lake, samples, tables
+from tiering.erasure import lake, samples, saved_files, tables
 from tiering.erasure.effects import effects_of
 from tiering.erasure.holds import find_hold_reason
 from tiering.erasure.identities import locate_people
@@ -250,6 +250,7 @@ def _run_round(
     for column in locator.survey.columns:
         dataset = column.dataset
         places = erasable_places(plans, column)
+        saved_files.require_no_running_export(stores, dataset)
         if places and dataset.is_tiered:
             lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
             _require_retired_sources(stores, dataset)

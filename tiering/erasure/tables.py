@@ -16,7 +16,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.erasure import warm_units
+from tiering.erasure import saved_files, warm_units
 from tiering.erasure.holds import require_no_hold
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, KeyedRow, PersonRows, RunningErasures, SparedRanges, Subjects
@@ -67,7 +67,8 @@ class TableErasure:
         for store, table, counts in _visit_person_tables(stores, column, count_rows):
             for person, unit_counts in counts.items():
                 places.append(PersonRows(store, table.name, dataset.name, dict(unit_counts), person, column.name))
-        return places
+        # Saved files come last, because a move creates one in the transaction that deletes the rows from their table.
+        return places + saved_files.find_person_rows(stores, column, locator)
 
     def require_no_conflict(self, stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
         """Do nothing, because a table row, unlike a MongoDB document, always has the user ID column."""
@@ -129,6 +130,8 @@ class TableErasure:
             for item in places:
                 if item.store == store and item.counts.keys() - spared_begins:
                     by_table[item.place].append(item)
+            if store == "warm":
+                saved_files.unpack_files(stores, dataset, list(by_table))
             with database.transaction("find a person in", dataset.name, read_only=True) as connection:
                 tables = [table for table in _list_person_tables(stores, column, connection) if table.name in by_table]
 

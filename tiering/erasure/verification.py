@@ -36,6 +36,7 @@ from tiering.erasure.plan import (
     soft_delete_limits,
 )
 from tiering.erasure.regions import other_regions
+from tiering.erasure.saved_files import iter_saved_files
 from tiering.erasure.search import list_unsearched
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores import redis as erasure_redis
@@ -164,6 +165,7 @@ class TraceSearch:
     def run(self, skipped_regions: Collection[str] = ()) -> dict[DataSubject, ErasureProof]:
         """Scan all databases and buckets, and return for each person what was scanned and where their ID was found."""
         table_count = sum(self._scan_database(database) for _, database in list_databases(self._stores))
+        table_count += self._scan_saved_files()
         collection_count = 0
         for side, documents in list_servers(self._stores):
             for collection in documents.collections():
@@ -260,6 +262,16 @@ class TraceSearch:
             self._add_hit([person], place, f"{plural(count, 'value')} of column {text}")
         self._scan_catalog(database)
         return len(results)
+
+    def _scan_saved_files(self) -> int:
+        """Search the Parquet files that moves have saved in the database, and return their number."""
+        file_count = 0
+        for table, unit, file in iter_saved_files(self._stores):
+            file_count += 1
+            dataset = self._stores.policies.dataset(unit.dataset)
+            for person, text in find_traces(file, self._survey.columns_of(dataset) if dataset else [], self._finder):
+                self._add_hit([person], table, text)
+        return file_count
 
     def _scan_catalog(self, database: Postgres) -> None:
         subjects = self._survey.subjects.values()

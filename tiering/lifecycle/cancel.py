@@ -17,7 +17,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, Tier, Transition
 from tiering.model.buckets import is_object_url
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.move_details import ChunkExportDetails
+from tiering.stores.ledger.move_details import DirectExportDetails
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.objects.answers import is_class_refused
@@ -56,7 +56,7 @@ def cancel_outdated_move(context: MoveContext, reason: str) -> MoveRecord:
     The caller must hold the move's lock. `reason` is recorded as the move's `problem`, which triggers the new plan.
     """
     log.warning("The move %s is starting again, because %s.", context.record, reason)
-    details = ChunkExportDetails(outdated_at=context.now)
+    details = DirectExportDetails(outdated_at=context.now)
     with context.commit() as connection:
         state = context.record.state
         record = context.advance(

@@ -149,8 +149,11 @@ class _TableKind(DatasetKind):
 
     def effects_of(self, context: MoveContext) -> TransitionEffects:
         from tiering.lifecycle.tables.chunk_export import ChunkExport, exports_chunks
+        from tiering.lifecycle.tables.row_export import RowExport, exports_rows
 
-        return ChunkExport() if exports_chunks(context) else super().effects_of(context)
+        if exports_chunks(context):
+            return ChunkExport()
+        return RowExport() if exports_rows(context) else super().effects_of(context)
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         if context.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):

@@ -21,8 +21,10 @@ from typing import Any
 from tiering import errors
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, compute_statistics
+from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.moves import LEAVING_HOT, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
+from tiering.lifecycle.planning.direct_exports import choose_routes
 from tiering.lifecycle.planning.survey import (
     align_with_family,
     plan_dataset,
@@ -146,11 +148,13 @@ def make_plans(
     surveyed = []
     waits = []
     costs = dict[Move, SpaceCost]()
+    routes = dict[Move, Route]()
     for (dataset, residences, newest), dataset_pins in zip(surveys, pins, strict=True):
         plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), dataset_pins)
         plan = align_with_family(stores, plan, residences)
         surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, dataset_pins, plan))
-        dataset_costs = estimate_costs(stores, dataset, plan.moves, residences, plan.now)
+        routes |= choose_routes(stores, dataset, plan.moves, plan.now)
+        dataset_costs = estimate_costs(stores, dataset, plan.moves, residences, plan.now, routes)
         costs |= dataset_costs
         if wait := predict_wait(stores, plan, dataset_costs):
             waits.append(wait)
@@ -162,6 +166,7 @@ def make_plans(
     lake_bytes = {move.unit: cost.lake_bytes for move, cost in costs.items()}
     estimator = MoveEstimator(stores.policies.prices, compute_statistics(samples), stores.is_one_database, lake_bytes)
     estimates = tuple(estimate for entry in surveyed for estimate in _estimate_moves(estimator, entry))
+    estimates = tuple(replace(estimate, route=routes.get(estimate.move, "")) for estimate in estimates)
     units = ((entry.dataset, residence) for entry in surveyed for residence in entry.residences)
     totals = estimator.total(units, estimates)
     space = sum(costs.values(), SpaceCost())

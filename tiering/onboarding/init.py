@@ -45,6 +45,8 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, map_errors
 from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.ownership import find_foreign_names
+from tiering.stores.postgres.rows import in_place
+from tiering.stores.postgres.rows.catalog import is_heap
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.rows.links import drop_constraints_hint
 from tiering.stores.postgres.subjects import read_comparison
@@ -187,6 +189,8 @@ class _Inspection:
         candidate.chunk_unit = hypertable.find_fitting_unit(chunks)
         if candidate.chunk_unit and hypertable.list_batch_tables(chunks):
             candidate.exports_chunks = hypertable.can_drop_chunks(database.connection, table)
+        if not chunks and not candidate.children and is_heap(database.connection, table):
+            candidate.allows_in_place = not in_place.find_obstacle(database.connection, datasets[0])
         self._complete_entry(candidate, time)
         if chunks:  # the findings of a hypertable depend on its unit and age
             datasets = parse_policies(trial_policy(candidate, self.age), "the draft").datasets

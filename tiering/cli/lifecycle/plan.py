@@ -117,10 +117,12 @@ def plan(
 
 
 def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
+    has_routes = any(estimate.route for estimate in plans.estimates)
     moves = [
         (
             str(e.move.unit),
             planned_name(e.move.transition, skips_warm=e.place_after == "STANDARD"),
+            *([e.route] if has_routes else []),
             e.move.row_count,
             format_bytes(e.size_before),
             format_bytes(e.size_after),
@@ -134,6 +136,7 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
     headers = [
         "unit",
         "transition",
+        *(["route"] if has_routes else []),
         "rows",
         "size",
         "new size",

@@ -27,6 +27,7 @@ from tiering.model import Column, Dataset, Kind
 from tiering.model.subjects import SubjectColumn
 from tiering.stores.postgres.connection import fetch, identifier
 from tiering.stores.postgres.copy.read import read_batches
+from tiering.stores.postgres.saved_files import BYTES_COLUMN
 
 FILTERED_NAMES_MAX = 8
 """The most ID spellings for which PostgreSQL filters the rows. With more, fetching all text is cheaper.
@@ -99,6 +100,8 @@ def list_traced_tables(
         id_columns = subject_names if derived_copy else {subject}
         columns = []
         for name, is_array, type_name, labels in attributes or ():
+            if name == BYTES_COLUMN:  # compressed bytes match short IDs by chance, so the file is searched as Parquet
+                continue
             if type_name == "bytea":
                 columns.append(TracedColumn(name, is_array, True, MatchRule.SUBSTRING))
             elif type_name in text_types or finder.has_any_name(" ".join(labels).encode()):

@@ -28,6 +28,9 @@ from .fsck import FsckFinding as FsckFinding
 from .grid import UnitGrid as UnitGrid
 from .grid import find_overlaps as find_overlaps
 from .holds import DatasetHolds as DatasetHolds
+from .in_place import SIZE_BYTES_MIN as SIZE_BYTES_MIN
+from .in_place import Route as Route
+from .in_place import is_expected_to_fit as is_expected_to_fit
 from .marks import DIVERGENCE_REMEDY as DIVERGENCE_REMEDY
 from .marks import HOT_MONGO as HOT_MONGO
 from .marks import HOT_POSTGRES as HOT_POSTGRES

@@ -78,6 +78,7 @@ class MoveEstimate:
         place_before, place_after: The tier or S3 storage class. `place_after` is empty if the rows expire.
         month_before, month_after: The monthly storage cost of the rows.
         once: The one-time cost of S3 requests.
+        route: How the rows leave an ordinary table, `in place` or `batches`. It is empty for other moves.
     """
 
     move: Move
@@ -91,6 +92,7 @@ class MoveEstimate:
     month_after: float
     once: float
     basis: str
+    route: str = ""
 
 
 @dataclass(frozen=True, slots=True)

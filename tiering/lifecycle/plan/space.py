@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS
+from tiering.lifecycle.plan.in_place import Route
 from tiering.model import Dataset, Move, Transition
 from tiering.model.space import OPLOG_ENTRY_BYTES, SpaceBudget, SpaceCost
 from tiering.model.text import format_bytes
@@ -49,6 +50,7 @@ class CopyProfile:
         hot_copies, export_copies: How often a row is written to a database when it leaves the hot and the warm tier.
         deletes_rows: Whether rows are removed with DELETE, which also logs an image of each page.
         decompresses: Whether a DELETE first has to decompress TimescaleDB chunks into their table and indexes.
+        saves_file: Whether a second copy of the Parquet file is written to the database.
     """
 
     hot_copies: int = 0
@@ -58,6 +60,11 @@ class CopyProfile:
     compresses_wal: bool = False
     writes_oplog: bool = False
     decompresses: bool = False
+    saves_file: bool = False
+
+    def for_route(self, route: Route | None) -> CopyProfile:
+        """Return the profile of a move on this route. An export in place saves its file instead of copying rows."""
+        return replace(self, hot_copies=0, saves_file=True) if route is Route.IN_PLACE else self
 
 
 def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_bytes: float) -> SpaceCost:
@@ -81,6 +88,9 @@ def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_
     if profile.writes_oplog:
         wal_bytes = estimate_oplog(profile.hot_copies, row_count, table_bytes)
     lake_bytes = row_count * sizes.lake_bytes or size_bytes * DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD]
+    if profile.saves_file:
+        copied_bytes += lake_bytes
+        wal_bytes += lake_bytes
     return SpaceCost(
         round(copied_bytes + profile.hot_copies * key_bytes),
         round(wal_bytes) if profile.writes_wal or profile.writes_oplog else 0,

@@ -6,14 +6,13 @@ This module only reads. tables/chunk_export.py moves the chunks.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.moves import passes_warm_tier
-from tiering.model import Dataset, State, Unit
+from tiering.lifecycle.planning.direct_exports import allows_direct_export, select_exportable_units
+from tiering.model import Dataset, Unit
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
 from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.hypertables.chunks import Chunk
 
@@ -24,32 +23,20 @@ BATCHES_MAX = 1_000_000
 The limit exists because the commit reads the batch headers, and any uncompressed rows, while the hypertable is locked.
 """
 
-ATTEMPTS_MAX = 2
-ATTEMPTS_WINDOW = timedelta(hours=1)
-"""The period within which `ATTEMPTS_MAX` chunk exports may be spoiled by writes before the rows are moved one by one.
-
-Concurrent writes cannot hold up a row-by-row move.
-"""
-
 
 def find_whole_chunks(stores: Stores, dataset: Dataset, units: Sequence[Unit], now: datetime) -> dict[Unit, int]:
     """Return the time ranges that can be moved as whole TimescaleDB chunks, each with its size on disk."""
-    # With two databases, the chunks could not be dropped in the transaction that commits the move.
-    if not (units and dataset.table and dataset.policy.skips_warm and stores.is_one_database) or dataset.parent:
+    if not units or not allows_direct_export(stores, dataset):
         return {}
     with stores.hot.transaction("list chunks of", dataset.table) as connection:
         all_chunks = hypertable.list_chunks(connection, dataset)
         if not all_chunks or not hypertable.can_drop_chunks(connection, dataset.table):
             return {}
-        # A move that has begun by rows continues that way.
-        sealed_parts = partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
-    begun = {part.begin for part in sealed_parts}
     sizes = {}
-    for unit in units:
-        if unit.begin not in begun and passes_warm_tier(dataset, unit, now) and not _keeps_changing(stores, unit, now):
-            with stores.hot.transaction("measure chunks of", unit.name) as connection:
-                if chunks := select_chunks(connection, all_chunks, unit):
-                    sizes[unit] = hypertable.measure_chunks(connection, chunks)
+    for unit in select_exportable_units(stores, dataset, units, now):
+        with stores.hot.transaction("measure chunks of", unit.name) as connection:
+            if chunks := select_chunks(connection, all_chunks, unit):
+                sizes[unit] = hypertable.measure_chunks(connection, chunks)
     return sizes
 
 
@@ -65,8 +52,3 @@ def select_chunks(connection: Connection, all_chunks: Sequence[Chunk], unit: Uni
         return []
     has_batches = hypertable.has_more_tuples(connection, batch_tables, 0)
     return chunks if has_batches and not hypertable.has_more_tuples(connection, batch_tables, BATCHES_MAX) else []
-
-
-def _keeps_changing(stores: Stores, unit: Unit, now: datetime) -> bool:
-    times = [move.chunk_export.outdated_at for move in stores.ledger.moves(unit.dataset, [State.RECLAIMED], unit.begin)]
-    return len([at for at in times if at and at > now - ATTEMPTS_WINDOW]) >= ATTEMPTS_MAX

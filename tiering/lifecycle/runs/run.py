@@ -154,7 +154,7 @@ class MoveRun:
         """
         receipts = self._move_members(members, transitions, LateRows.MERGE_FIRST, includes)
         if set(transitions) <= set(LEAVING_HOT):
-            # This ends, because a unit that keeps changing moves by rows (planning/whole_chunks.py).
+            # This ends, because a unit that keeps changing moves in batches (planning/direct_exports.py).
             if outdated_units := {receipt.unit for receipt in receipts if is_outdated(receipt)}:
                 self._run_round(members, transitions, outdated_units.__contains__)
             return

@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from tiering import errors
+from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.space import (
     BudgetUse,
     RowSizes,
@@ -19,6 +20,7 @@ from tiering.lifecycle.plan.space import (
     estimate_move,
     with_single_copy,
 )
+from tiering.lifecycle.planning.direct_exports import choose_routes
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.space.kinds import space_of
@@ -141,9 +143,13 @@ def _estimate_plan(stores: Stores, plan: Plan) -> tuple[dict[Move, SpaceCost], s
     space = space_of(stores, dataset)
     profile = space.read_profile(plan.moves)
     needs_sample = stores.policies.budget.disk_bytes or profile.writes_oplog
-    sizes = space.sample_rows(plan.moves) if plan.moves and needs_sample else RowSizes()
+    routes = choose_routes(stores, dataset, plan.moves, plan.now)
+    with_lake = Route.IN_PLACE in routes.values()
+    sizes = space.sample_rows(plan.moves, with_lake=with_lake) if plan.moves and needs_sample else RowSizes()
+    profiles = {move: profile.for_route(routes.get(move)) for move in plan.moves}
     costs = {
-        move: estimate_move(dataset, profile, sizes, move, *_count_moved_rows(stores, move)) for move in plan.moves
+        move: estimate_move(dataset, profiles[move], sizes, move, *_count_moved_rows(stores, move))
+        for move in plan.moves
     }
     chunk_copies = space.measure_chunk_copies(plan.moves, profile, plan.now)
     costs |= {move: with_single_copy(costs[move], size_bytes) for move, size_bytes in chunk_copies.items()}
@@ -162,7 +168,7 @@ def _estimate_plan(stores: Stores, plan: Plan) -> tuple[dict[Move, SpaceCost], s
             hot_count, unit_sizes = measurement
             moved_counts = _count_moved_rows(stores, next_move)
             counted_move = replace(next_move, row_count=hot_count + sum(moved_counts))
-            costs[next_move] = estimate_move(dataset, profile, unit_sizes, counted_move, *moved_counts)
+            costs[next_move] = estimate_move(dataset, profiles[next_move], unit_sizes, counted_move, *moved_counts)
     return costs, unmeasured
 
 

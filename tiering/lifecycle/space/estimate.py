@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
 from tiering import errors
+from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.space import RowSizes, estimate_move, is_export, with_single_copy
 from tiering.lifecycle.space.kinds import space_of
 from tiering.lifecycle.stores.table_space import TableSample, sample_table
@@ -23,7 +24,12 @@ EXPORT_BYTES_MIN = 500_000
 
 
 def estimate_costs(
-    stores: Stores, dataset: Dataset, moves: Sequence[Move], residences: Sequence[Residence], now: datetime
+    stores: Stores,
+    dataset: Dataset,
+    moves: Sequence[Move],
+    residences: Sequence[Residence],
+    now: datetime,
+    routes: Mapping[Move, Route],
 ) -> dict[Move, SpaceCost]:
     """Estimate the disk space, WAL and S3 space that each move needs.
 
@@ -49,7 +55,7 @@ def estimate_costs(
     costs = {}
     for move in moves:
         counts = cold_counts.get(move.unit.begin, 0), warm_counts.get(move.unit.begin, 0)
-        costs[move] = estimate_move(dataset, profile, sizes, move, *counts)
+        costs[move] = estimate_move(dataset, profile.for_route(routes.get(move)), sizes, move, *counts)
     for move, size_bytes in space.measure_chunk_copies(moves, profile, now).items():
         costs[move] = with_single_copy(costs[move], size_bytes)
     return costs

@@ -7,6 +7,8 @@ from .merge import analyze_stage as analyze_stage
 from .merge import replace_unit_copy as replace_unit_copy
 from .merge import stage_kept_rows as stage_kept_rows
 from .merge import swap_warm as swap_warm
+from .saved_file import open_saved_file as open_saved_file
+from .saved_file import unpack_saved_file as unpack_saved_file
 from .stage import WRITE_BYTES as WRITE_BYTES
 from .stage import Stage as Stage
 from .stored_rows import copy_rows as copy_rows

@@ -6,8 +6,8 @@ verifies the staging table. The commit locks the hypertable, compares the stamp 
 is then kept for undo.
 
 Until the commit, the application reads and writes the chunks as usual. New rows stay behind for a later merge, and any
-other change cancels the move. The move is a `MoveKind.HOT_TO_COLD`, like a direct move of documents
-(documents/hot_to_cold.py).
+other change cancels the move. direct_export.py has the parts that this route shares with the export of an
+ordinary table in place.
 
 Rejected alternatives:
 
@@ -32,19 +32,17 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, compared_columns, verify_copy
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.planning.whole_chunks import find_whole_chunks, select_chunks
-from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.table_layout import require_batches_movable
-from tiering.lifecycle.schema.value_changes import require_converted
-from tiering.lifecycle.tables.detach import follow_migration, require_unaltered
+from tiering.lifecycle.tables.detach import require_unaltered
+from tiering.lifecycle.tables.direct_export import prepare_export, record_export, suspect_source
 from tiering.lifecycle.tables.supported_values import require_supported_values
 from tiering.lifecycle.tables.warm_to_cold import validate_and_export
 from tiering.model import Fingerprint, State, Transition
-from tiering.model.migration import ChangeKind
-from tiering.stores.ledger.move_details import ChunkExportDetails, LakeFileDetails, MoveDetails
+from tiering.stores.ledger.move_details import DirectExportDetails, LakeFileDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import owner_partitions, partitions
-from tiering.stores.postgres.connection import execute
+from tiering.stores.postgres.connection import execute, identifier
 from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.hypertables.chunks import Chunk
 from tiering.stores.postgres.hypertables.compressed_copy import CompressedCopy, divide_chunks
@@ -77,13 +75,8 @@ class ChunkExport(SinglePassTransitionEffects):
         stores = context.stores
         dataset = context.dataset
         copy = _copy_of(context)
-        context.columns()  # raises on an incompatible type change
-        require_converted(stores, dataset, tuple(ChangeKind))
+        numbered_columns = prepare_export(context)
         require_supported_values(context)
-        numbered_columns = follow_migration(stores, dataset)
-        # The columns are read once for a group of moves, and a migration may have added one since.
-        if read_layout(stores, dataset).stored != context.stored_columns():
-            raise SourceChanged("seal", str(context.unit), f"{dataset.table} was altered")
         with context.commit() as connection:
             stores.ledger.require_lease(connection, context.record)
             require_batches_movable(connection, dataset)
@@ -92,12 +85,13 @@ class ChunkExport(SinglePassTransitionEffects):
             stamp = copy.read_stamp(connection, chunks)
             require_unaltered(connection, dataset, numbered_columns)
             size_bytes = hypertable.measure_chunks(connection, chunks)
-        try:
-            fingerprint = _copy_pieces(context, chunks)
-        except (errors.PermanentError, errors.VerificationError):
+
+        def require_unchanged() -> None:
             with context.commit() as connection:
-                _require_current_copy(context, connection, stamp)  # a migration or a job may be the cause
-            raise
+                _require_current_copy(context, connection, stamp)
+
+        with suspect_source(require_unchanged):
+            fingerprint = _copy_pieces(context, chunks)
         with context.commit() as connection:
             _require_current_copy(context, connection, stamp)
             return context.advance(
@@ -106,7 +100,7 @@ class ChunkExport(SinglePassTransitionEffects):
                 source=copy.table,
                 row_count=fingerprint.row_count,
                 bytes_before=size_bytes,
-                details=ChunkExportDetails(chunks_stamp=stamp)
+                details=DirectExportDetails(chunks_stamp=stamp)
                 | MoveDetails(copied_fingerprint=fingerprint_to_json(fingerprint)),
             )
 
@@ -125,7 +119,7 @@ class ChunkExport(SinglePassTransitionEffects):
         source = fingerprint_from_json(context.record.details.copied_fingerprint)
         assert source is not None, "the seal has recorded it"
         with context.commit() as connection:
-            _require_current_copy(context, connection, context.record.chunk_export.chunks_stamp)
+            _require_current_copy(context, connection, context.record.direct_export.chunks_stamp)
         hashed_names = {column.name for column in source.columns}  # the policy's `fingerprint` may have changed
         columns = tuple(column for column in context.stored_columns() if column.name in hashed_names)
         fingerprint = lake_file.fingerprint_object(context, columns)
@@ -137,7 +131,7 @@ class ChunkExport(SinglePassTransitionEffects):
         undo.
         """
         dataset = context.dataset
-        stamp = context.record.chunk_export.chunks_stamp
+        stamp = context.record.direct_export.chunks_stamp
         copy = _copy_of(context)
         trash = partitions.trash_table(context.unit, context.record.move_id, "warm")
         with context.commit() as connection:
@@ -148,9 +142,7 @@ class ChunkExport(SinglePassTransitionEffects):
         with context.commit() as connection:
             # Publishing waits for the bucket, so it comes before the lock for which the application waits.
             record = lake_file.publish_object(context, connection, replaces=None)
-            context.record_trash(connection, "warm", trash, size_bytes)
-            for action in ("hot-to-warm", "warm-to-cold"):
-                context.audit(connection, action, rows=record.row_count, object=record.target)
+            record_export(context, connection, record, trash, size_bytes)
             lock_briefly(connection, dataset.table, copy.table, *(chunk.name for chunk in chunks), *referenced_tables)
             _require_current_copy(context, connection, stamp)
             copy.replace_chunks(connection, chunks, trash)
@@ -217,5 +209,5 @@ def _copy_pieces(context: MoveContext, chunks: Sequence[Chunk]) -> Fingerprint:
 
 def _copied_rows(context: MoveContext) -> sql.Composable:
     with context.commit() as connection:
-        chunks = _require_current_copy(context, connection, context.record.chunk_export.chunks_stamp)
-        return DividedTable(context.record.source, divide_chunks(connection, context.dataset, chunks))
+        chunks = _require_current_copy(context, connection, context.record.direct_export.chunks_stamp)
+        return DividedTable(identifier(context.record.source), divide_chunks(connection, context.dataset, chunks))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import pairwise
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -95,9 +94,7 @@ def _split_unit(context: MoveContext, source: str, piece_bytes: int) -> list[sql
     if plan["Node Type"] == "Seq Scan" or not row_bytes:
         split = split_relation(context.stores.hot, identifier(source), str(unit), piece_bytes)
         return [piece.condition for piece in split.pieces]
-    edges = [unit.begin + (unit.end - unit.begin) // count * number for number in range(count)]
-    parts = [Unit(unit.dataset, begin, end) for begin, end in pairwise([*edges, unit.end])]
-    return [times.unit_condition(part, context.dataset) for part in parts]
+    return times.divide_unit(unit, context.dataset, count)
 
 
 def _member_rows(connection: Connection, dataset: Dataset, member: Dataset, rows: sql.Composable) -> sql.Composable:

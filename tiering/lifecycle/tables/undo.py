@@ -14,6 +14,7 @@ from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wan
 from tiering.lifecycle.schema.dropped_tables import require_table_for_return
 from tiering.lifecycle.schema.value_changes import warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm
+from tiering.lifecycle.tables.saved_file import unpack_saved_file
 from tiering.model import Column, Dataset, Tier, Transition, Unit
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.columns import has_dropped_column, sync_columns, tag_columns
@@ -153,6 +154,7 @@ class TableUndo:
         assert plan.copy is not None, "a table's unit returns to the warm tier only with a copy"
         table = plan.copy.location
         expand_copy(connection, table)
+        unpack_saved_file(context.stores, connection, table)
         dataset = context.dataset
         warm = context.stores.warm_tables
         columns = wanted_columns(context.stored_columns())
@@ -171,6 +173,7 @@ class TableUndo:
         sync_columns(connection, table, columns)
         parent = partitions.compressed_parent(dataset.name) if is_compressed else partitions.warm_parent(dataset.name)
         partitions.copy_not_null(connection, table, parent)
+        partitions.copy_collations(connection, table, parent)  # an unpacked file lacks those of renamed columns
 
         rows = _count_rows(connection, "sum(row_count)" if is_compressed else "count(*)", table)
         if is_compressed:

@@ -35,8 +35,10 @@ class ExportValidator:
     It does not check that the key is unique, so the caller must already know that.
     """
 
-    def __init__(self, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> None:
-        checks = plan_checks(dataset, load_suite(dataset), unit, columns, None)
+    def __init__(
+        self, dataset: Dataset, unit: Unit, columns: Sequence[Column], previous_count: int | None = None
+    ) -> None:
+        checks = plan_checks(dataset, load_suite(dataset), unit, columns, previous_count)
         can_use_arrow = not checks.in_gx and all(can_evaluate(check, dataset.key) for check in checks.compiled)
         self._validator = ArrowValidator(checks) if can_use_arrow else None
 
@@ -70,16 +72,17 @@ def validate_and_export(context: MoveContext, relation: sql.Composable, keyed_ta
     dataset = context.dataset
     unit = context.unit
     columns = context.stored_columns()
+    previous_count = context.row_count_before()
     with warm.transaction("find key of", str(unit), read_only=True) as connection:
         is_unique = partitions.unique_key_covers(connection, keyed_table, dataset.key)
 
     def check_in_sql() -> CheckpointReport:
         split = split_relation(warm, relation, str(unit))
-        return run_checkpoint(split, dataset, unit, columns, None, is_unique, "sealed")
+        return run_checkpoint(split, dataset, unit, columns, previous_count, is_unique, "sealed")
 
     if context.record.forced_because or not is_unique:
         return check_in_sql()
-    validator = ExportValidator(dataset, unit, columns)
+    validator = ExportValidator(dataset, unit, columns, previous_count)
     reports: list[CheckpointReport] = []
 
     def validate_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

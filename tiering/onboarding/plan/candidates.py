@@ -21,13 +21,15 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
-from tiering.lifecycle.plan import GIB, CopyProfile, RowSizes, estimate_rows
+from tiering.lifecycle.plan import GIB, SIZE_BYTES_MIN, CopyProfile, Route, RowSizes, estimate_rows, is_expected_to_fit
 from tiering.model import Prices, Span, StorageClass
 from tiering.model.space import SpaceCost
 from tiering.policy.spans import subtract_span, unit_bounds
 
 AGES = (Span(months=1), Span(months=6), Span(months=12), Span(months=24))
 UNIT_BYTES_MAX = 2 * GIB
+GROWTH_MARGIN = 1.5
+"""How much larger than today's largest time range a future one may be, and still be exported in place."""
 """The most data that is moved as one month. A table that grows faster is moved one day at a time."""
 
 
@@ -54,6 +56,7 @@ class TieringCandidate:
         profile, sizes: How the rows would be copied, and their sizes in a sample.
         chunk_unit: For a hypertable, the length of time range that fits its chunks.
         exports_chunks: Whether a hypertable's chunks would be moved whole, and copied in compressed form.
+        allows_in_place: Whether an ordinary table's time ranges would be exported in place if their size fits.
     """
 
     kind: str
@@ -71,6 +74,7 @@ class TieringCandidate:
     sizes: RowSizes = RowSizes()
     chunk_unit: Span | None = None
     exports_chunks: bool = False
+    allows_in_place: bool = False
 
     @property
     def family(self) -> list[TieringCandidate]:
@@ -130,16 +134,33 @@ def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCand
 def unit_length(candidate: TieringCandidate) -> Span:
     """Choose how long a time range of rows to move at once.
 
-    This is a month, or a day if a month would be too large. For a hypertable, it is a length that fits the chunks.
+    For an ordinary table, this is the longest of a month, a week and a day that can be exported in place. Otherwise it
+    is a month, or a day if a month would be too large. For a hypertable, it is a length that fits the chunks.
     """
     if candidate.chunk_unit:
         return candidate.chunk_unit
-    months: dict[tuple[int, int], float] = {}
+    for length in (Span(months=1), Span(days=7), Span(days=1)):
+        if _fits_in_place(candidate, length):
+            return length
+    month_bytes_max = _largest_share(candidate, Span(months=1)) * candidate.data_bytes
+    return Span(days=1) if month_bytes_max > UNIT_BYTES_MAX else Span(months=1)
+
+
+def _fits_in_place(candidate: TieringCandidate, length: Span) -> bool:
+    share = _largest_share(candidate, length) * GROWTH_MARGIN
+    return candidate.allows_in_place and is_expected_to_fit(
+        share * candidate.row_count, share * candidate.size_bytes, None
+    )
+
+
+def _largest_share(candidate: TieringCandidate, length: Span) -> float:
+    """Return the fraction of the rows that the fullest time range of this length has."""
+    counts: dict[datetime, float] = {}
     for day, count in candidate.days.items():
         if day:
-            months[day.year, day.month] = months.get((day.year, day.month), 0) + count
-    month_bytes_max = max(months.values(), default=0) / max(1, candidate.row_count) * candidate.data_bytes
-    return Span(days=1) if month_bytes_max > UNIT_BYTES_MAX else Span(months=1)
+            begin, _ = unit_bounds(day, length)
+            counts[begin] = counts.get(begin, 0) + count
+    return max(counts.values(), default=0) / max(1, candidate.row_count)
 
 
 def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, prices: Prices) -> SavingEstimate:
@@ -166,6 +187,8 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
         if member is not candidate:  # child rows also pass through their late table
             copies += 1
         profile = replace(member.profile, hot_copies=copies)
+        if _fits_in_place(candidate, unit) and size * due_share >= SIZE_BYTES_MIN * unit_count:
+            profile = profile.for_route(Route.IN_PLACE)
         cost += estimate_rows(profile, sizes, member.row_count * due_share, member.data_bytes * due_share)
     freed_bytes = round(size * due_share)
     if candidate.exports_chunks:

@@ -168,13 +168,17 @@ class CompressionDetails(DetailsRecord):
     """
 
 
-class ChunkExportDetails(DetailsRecord):
-    """The progress of moving compressed TimescaleDB chunks directly to S3."""
+class DirectExportDetails(DetailsRecord):
+    """The progress of exporting TimescaleDB chunks, or the rows of an ordinary table, directly to S3."""
 
     chunks_stamp: str = ""
     """Identifies the state of the chunks when they were copied. Any later change of the chunks gives another value."""
+    rows_stamp: str = ""
+    """Identifies the row versions that an export in place takes. It is empty for every other move."""
     outdated_at: datetime | None = None
-    """When the move was cancelled because the chunks had changed."""
+    """When the move was cancelled because the chunks or rows had changed."""
+    is_oversized: bool = False
+    """Whether the move was cancelled because its rows are too many for one transaction."""
 
 
 class DocumentDetails(DetailsRecord):

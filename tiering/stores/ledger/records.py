@@ -90,7 +90,7 @@ class MoveRecord:
     partition = _DetailsView(move_details.PartitionDetails)
     merge = _DetailsView(move_details.MergeDetails)
     compression = _DetailsView(move_details.CompressionDetails)
-    chunk_export = _DetailsView(move_details.ChunkExportDetails)
+    direct_export = _DetailsView(move_details.DirectExportDetails)
     documents = _DetailsView(move_details.DocumentDetails)
     class_change = _DetailsView(move_details.StorageClassDetails)
     expiry = _DetailsView(move_details.ExpiryDetails)

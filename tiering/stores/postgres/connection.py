@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -252,9 +253,16 @@ class Postgres:
         self.fence = WriteFence()
         self._pool = ConnectionPool(self._connect)
         self._activity = current_activity.get()  # the run that uses it, which the threads of its steps do not know
+        self._first_statement = ""
 
     def __repr__(self) -> str:
         return f"Postgres({self.name})"
+
+    def with_first_statement(self, statement: str) -> Postgres:
+        """Return the same database and pool, but begin each transaction and snapshot with `statement`."""
+        database = copy.copy(self)
+        database._first_statement = statement
+        return database
 
     def _connect(self) -> Connection:
         sessions.refuse_if_stopped(self.name)
@@ -302,6 +310,8 @@ class Postgres:
                     # Not False, which would override default_transaction_read_only=on in the URL.
                     readonly=True if read_only else "default",
                 )
+                if self._first_statement:
+                    execute(connection, self._first_statement)
                 if lock_timeout_ms is not None:
                     limit_blocking(connection, lock_timeout_ms=lock_timeout_ms)
                 yield connection
@@ -322,6 +332,8 @@ class Postgres:
             try:
                 self._track_session(connection)
                 connection.set_session(isolation_level="REPEATABLE READ", readonly=True)
+                if self._first_statement:
+                    execute(connection, self._first_statement)
                 yield connection
                 connection.rollback()  # also undoes the session settings of COPY
             except BaseException:

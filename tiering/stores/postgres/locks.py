@@ -36,7 +36,7 @@ def lock_exclusively(connection: Connection, *tables: str) -> None:
         CommitConflict: A transaction that uses one of the tables did not end in time.
     """
     limit_blocking(connection)
-    _await_holders(connection, tables, time.monotonic() + LOCK_TIMEOUT_MS / 1000)
+    await_holders(connection, tables)
     for table in tables:
         execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS EXCLUSIVE MODE", table)
 
@@ -68,6 +68,15 @@ def lock_briefly(connection: Connection, *tables: str) -> None:
     raise errors.CommitConflict(
         "lock", tables[0], cause, f"{RETRY_HINT} If this happens often, schedule moves for a quieter hour."
     )
+
+
+def await_holders(connection: Connection, tables: Sequence[str]) -> None:
+    """Wait for the transactions that currently use the tables, without queueing for a lock.
+
+    Raises:
+        CommitConflict: One of the transactions did not end in time.
+    """
+    _await_holders(connection, tables, time.monotonic() + LOCK_TIMEOUT_MS / 1000)
 
 
 def _await_holders(connection: Connection, tables: Sequence[str], deadline: float) -> None:

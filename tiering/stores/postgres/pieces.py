@@ -63,15 +63,18 @@ class DerivedRelation(Protocol):
 
 
 class DividedTable(sql.Composed):
-    """A table name, together with WHERE conditions that split the table into parts that are read separately.
+    """A table or subquery, together with WHERE conditions that split it into parts that are read separately.
 
     Each row must match exactly one condition. This is for tables that cannot be split by `ctid`, such as compressed
-    hypertables.
+    hypertables and tables that accept writes.
     """
 
-    def __init__(self, table: str, conditions: Sequence[sql.Composable]) -> None:
-        super().__init__([identifier(table)])
+    def __init__(
+        self, relation: sql.Composable, conditions: Sequence[sql.Composable], *, has_toast_data: bool = False
+    ) -> None:
+        super().__init__([relation])
         self.conditions = conditions
+        self.has_toast_data = has_toast_data
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +195,7 @@ def split_relation(
     """
     if isinstance(relation, DividedTable):
         pieces = tuple(Piece(condition, _restrict(relation, condition)) for condition in relation.conditions)
-        return SplitRelation(database, relation, subject, pieces)
+        return SplitRelation(database, relation, subject, pieces, has_toast_data=relation.has_toast_data)
     whole = Piece(sql.SQL("true"), relation)
     table = identifier(relation.table) if isinstance(relation, DerivedRelation) else relation
     if not isinstance(table, sql.Identifier):

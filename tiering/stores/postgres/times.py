@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import pairwise
 
 from psycopg2 import sql
 
@@ -35,6 +36,12 @@ def unit_condition(unit: Unit, dataset: Dataset | str) -> sql.Composed:
     """Return an SQL condition that selects the rows in one unit (time range)."""
     column = sql.Identifier(dataset.time_column if isinstance(dataset, Dataset) else dataset)
     return _range_condition(dataset, column, unit.begin, unit.end)
+
+
+def divide_unit(unit: Unit, dataset: Dataset, count: int) -> list[sql.Composable]:
+    """Return SQL conditions that divide a unit into `count` time ranges of equal length."""
+    edges = [unit.begin + (unit.end - unit.begin) // count * number for number in range(count)]
+    return [unit_condition(Unit(unit.dataset, begin, end), dataset) for begin, end in pairwise([*edges, unit.end])]
 
 
 def dated_condition(dataset: Dataset) -> sql.Composed:

@@ -1,0 +1,72 @@
+"""Keep the bytes of a Parquet file in a PostgreSQL table, as a second copy of rows that were exported in place.
+
+The table is an ordinary old copy in `tier_trash`, so backups and replicas have it, and the cleanup job drops it. It is
+recognized by its column `BYTES_COLUMN`. The functions run in the caller's transaction.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from functools import partial
+from typing import IO
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.stores.postgres.connection import execute_format, fetch, fetch_one, fetch_value, identifier
+from tiering.stores.postgres.partitions import regclass
+
+BYTES_COLUMN = "tiering parquet bytes"
+PART_BYTES = 1 << 20
+
+_SAVED_FILES = f"""SELECT 'tier_trash.' || relname FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+                   WHERE relnamespace = to_regnamespace('tier_trash') AND relkind = 'r'
+                     AND attname = '{BYTES_COLUMN}'"""
+
+
+def save_file(connection: Connection, table: str, file: IO[bytes]) -> None:
+    """Create `table`, and fill it with the contents of a file. Raise CorruptCopy if the server received other bytes."""
+    # The file is already compressed, and the table is never updated, so compression and autovacuum would gain nothing.
+    create = """CREATE TABLE {0} (part integer NOT NULL, sha256 bytea NOT NULL, {1} bytea NOT NULL)
+                    WITH (autovacuum_enabled = false);
+                ALTER TABLE {0} ALTER {1} SET STORAGE EXTERNAL"""
+    column = sql.Identifier(BYTES_COLUMN)
+    execute_format(connection, create, table, column)
+    insert = sql.SQL("INSERT INTO {} VALUES (%s, %s, %s) RETURNING sha256({}) = sha256").format(
+        identifier(table), column
+    )
+    for number, part in enumerate(iter(partial(file.read, PART_BYTES), b"")):
+        if not fetch_value(connection, insert, (number, hashlib.sha256(part).digest(), part)):
+            raise _damage_error("save a file in", table)
+
+
+def read_file(connection: Connection, table: str, file: IO[bytes]) -> None:
+    """Write the file that `table` holds to `file`, and rewind it. Raise CorruptCopy if a part is damaged or missing."""
+    part_count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(table)))
+    select = sql.SQL("SELECT sha256, {} FROM {} WHERE part = %s").format(
+        sql.Identifier(BYTES_COLUMN), identifier(table)
+    )
+    for number in range(max(1, part_count)):
+        row = fetch_one(connection, select, (number,))
+        if row is None or hashlib.sha256(row[1]).digest() != bytes(row[0]):
+            raise _damage_error("read the file in", table)
+        file.write(row[1])
+    file.flush()
+    file.seek(0)
+
+
+def list_saved_files(connection: Connection, dataset: str = "") -> list[str]:
+    """List the tables that hold a Parquet file, and whose name begins with `dataset`."""
+    statement = f"{_SAVED_FILES} AND starts_with(relname, %s) ORDER BY 1"
+    return [table for (table,) in fetch(connection, statement, (dataset,))]
+
+
+def is_saved_file(connection: Connection, table: str) -> bool:
+    """Return whether a table holds a Parquet file instead of rows."""
+    return bool(fetch(connection, f"{_SAVED_FILES} AND c.oid = to_regclass(%s)", (regclass(table),)))
+
+
+def _damage_error(operation: str, table: str) -> errors.CorruptCopy:
+    cause = "this second copy of a Parquet file does not match its checksums"
+    return errors.CorruptCopy(operation, table, cause, "To check the file on S3, run `tiering fsck --deep`.")
