@@ -135,6 +135,7 @@ CAMPAIGNS = (
         writes=False,
     ),
     Campaign("rows.kill", "tests.faults.row_kills", "--kills 12", part("--kills", 200, 12)),
+    Campaign("export.kill", "tests.faults.export_kills", "--kills 6", part("--kills", 200, 6)),
     Campaign("rewrite.kill", "tests.faults.rewrite_kills", "--kills 12", part("--kills", 200, 12)),
     Campaign("access.web", "tests.faults.access.web", "--requests 2000", part("--requests", 20_000, 2000)),
     Campaign("adopt.kill", "tests.faults.adopt_kills", "--kills 3", part("--kills", 200, 5)),

@@ -157,3 +157,19 @@ def test_bad_arguments_write_nothing(site):
     (site.directory / ".env").write_text("")
     assert "TIERING_HOT_PG_URL" in site.tiering("init").err
     assert not (site.directory / "policies.yaml").exists()
+
+
+@pytest.mark.slow
+def test_init_drafts_the_longest_unit_that_can_be_exported_in_place(site):
+    site.sql(
+        """CREATE TABLE clicks (id int PRIMARY KEY, at timestamptz NOT NULL);
+           INSERT INTO clicks
+           SELECT n, timestamptz '2025-01-01Z' + n * interval '5 s' FROM generate_series(1, 500000) n;
+           INSERT INTO clicks VALUES (0, '2026-06-15Z'); ANALYZE clicks"""
+    )
+    assert init(site)[1]["clicks"]["unit"] == "1mo"  # without an index on the time, it moves in batches anyway
+
+    site.sql("CREATE INDEX ON clicks (at)")
+    assert init(site)[1]["clicks"]["unit"] == "7d"
+    site.ok("install")
+    assert {estimate["route"] for estimate in site.ok("plan", "--at", NOW, "--json").json["estimates"]} == {"in place"}

@@ -27,7 +27,7 @@ from tiering.model import State
 pytestmark = pytest.mark.slow
 
 BEFORE_COMMIT = (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY)
-JANUARY = "events/2025-01"
+JANUARY = "events/2025-01-01"
 
 
 @pytest.fixture
@@ -315,11 +315,11 @@ def test_snapshot_from_before_the_commit_has_each_row_once_or_is_refused(open_ev
 def test_erasure_removes_the_person_from_the_saved_file(open_events):
     shop = open_events("", with_key("subject: who"))
     move(shop)
-    assert saved_files(shop)[0] in shop.ok("erase", "person-number-3", "--dry-run").out
-    shop.ok("erase", "nobody-of-that-name", "--yes")
+    assert saved_files(shop)[0] in shop.ok("erase", "--user", "person-number-3", "--dry-run").out
+    shop.ok("erase", "--user", "nobody-of-that-name", "--reason", "a request")
     assert saved_files(shop)
 
-    shop.ok("erase", "person-number-3", "--yes")
+    shop.ok("erase", "--user", "person-number-3", "--reason", "a request")
     shop.twin("DELETE FROM events WHERE who = 'person-number-3'")
     shop.assert_same_answer("events")
     destroy_lake(shop)
@@ -332,7 +332,7 @@ def test_erasure_reports_a_mention_that_only_the_saved_file_still_has(open_event
     mention = '; UPDATE events SET payload = \'{"by": "mentioned-person"}\' WHERE id = 7'
     shop = open_events(mention, with_key("subject: who"))
     move(shop)
-    ran = shop.tiering("erase", "mentioned-person", "--yes")
+    ran = shop.tiering("erase", "--user", "mentioned-person", "--reason", "a request")
     assert ran.code == 3
     assert saved_files(shop)[0] in ran.out + ran.err
 
@@ -341,10 +341,10 @@ def test_erasure_during_an_export_leaves_no_trace_in_its_file(open_events):
     shop = open_events("", with_key("subject: who"))
     move_id = begin_move(shop)
     run_steps(shop, move_id, BEFORE_COMMIT)
-    shop.ok("erase", "person-number-3", "--yes")
+    shop.ok("erase", "--user", "person-number-3", "--reason", "a request")
     shop.twin("DELETE FROM events WHERE who = 'person-number-3'")
 
     move(shop)
     assert count_exports(shop) == 1
     shop.assert_same_answer("events")
-    shop.ok("erase", "person-number-3", "--yes")
+    shop.ok("erase", "--user", "person-number-3", "--reason", "a request")
