@@ -24,15 +24,15 @@ from tests.history.kill import run_killed
 from tests.history.runner import say, shared_stack
 from tests.history.shared_world import SharedServerEnvironment
 from tests.support.interrupts import run_interruptible
-from tests.support.setups.in_place import count_exports, list_cancellations, set_parameter
+from tests.support.setups.in_place import count_exports, list_cancellations
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import EVENTS, TABLES, OrdersInstallation
 
 POLICY = """
-shop: {warm_to_cold: 3mo}
+shop: {warm_to_cold: 3mo, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
-  events: {class: shop, table: Shop.events, time_column: at, key: [id], unit: 7d}
+  events: {class: shop, table: Shop.events, time_column: at, key: [id], unit: 7d, route: prefer_in_place}
 """
 CHANGES_MAX = 14
 """A kill comes at most this many changes into a run. A resumed run repeats about half as many."""
@@ -48,7 +48,6 @@ class EventsEnvironment(SharedServerEnvironment):
         self.site = OrdersInstallation(self.site.directory)
         self.site.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
         self.site.both(TABLES)
-        set_parameter(self.site, "tiering.in_place_bytes", "0")
         self.site.ok("install")
 
 

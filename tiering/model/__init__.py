@@ -249,6 +249,7 @@ class Dataset:
             dataset.
         table_key: The key as written in the policy file, if that lacks the time column, which `key` then adds.
         parent, children: The related datasets whose rows are moved together. `parent.children` is left empty.
+        route: How rows leave an ordinary table. It is `auto`, `batches` or `prefer_in_place`.
         acknowledge: The risks that the user has accepted, such as a DELETE trigger that treats moved rows as deleted.
         replica_lag_seconds: The replica lag above which bulk writes pause, or 0 to never pause.
         append_only: Whether the dataset has no key, so that no row replaces another. `key` is then the time column
@@ -297,6 +298,7 @@ class Dataset:
     time_shift: int = 22
     time_tick: int = 1
     move_when: str = ""
+    route: str = "auto"
 
     @property
     def is_tiered(self) -> bool:

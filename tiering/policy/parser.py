@@ -73,9 +73,10 @@ _READERS = {
 SECTIONS = ("datasets", "sweep", "prices", "placement", usage.CACHE, *_READERS, regions.SECTION)
 PRICED_PLACES = ("hot", "warm", *StorageClass)
 SWEEP_DEFAULTS = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
+ROUTES = ("auto", "batches", "prefer_in_place")
 REQUIRED_KEYS = ("class", "time_column", "key", "unit")
 OPTIONAL_KEYS = (
-    *("parent", "acknowledge", "replica_lag_seconds", "append_only", "history_schema", "tenant_retention"),
+    *("parent", "acknowledge", "replica_lag_seconds", "append_only", "history_schema", "tenant_retention", "route"),
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", *SNOWFLAKE_KEYS, "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
@@ -194,6 +195,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         append_only=append_only,
         time_path=str(fields.get("time_path", "")),
         history_schema=_read_history_schema(fields, at / "history_schema"),
+        route=_read_route(fields, at / "route"),
     )
     dataset = replace(dataset, late=_read_late(fields, dataset, at / "late"))
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
@@ -244,6 +246,12 @@ def _with_time_path(fields: dict[str, Any]) -> dict[str, Any]:
 def _read_late(fields: dict[str, Any], dataset: Dataset, at: PolicyKey) -> str:
     choices = ("complete", "replace", "refuse") if dataset.hot == "mongodb" else ("replace", "keep", "refuse")
     return at.read_choice(fields.get("late", choices[0]), choices, "value")
+
+
+def _read_route(fields: dict[str, Any], at: PolicyKey) -> str:
+    if "route" in fields and "table" not in fields:
+        raise at.error("this key applies only to a dataset with `table`", "Remove the key from the policy file.")
+    return at.read_choice(fields.get("route", "auto"), ROUTES, "value")
 
 
 def _read_history_schema(fields: dict[str, Any], at: PolicyKey) -> str:

@@ -9,7 +9,9 @@ import psycopg2
 import pytest
 
 from tests.support.setups.in_place import (
+    ANY_SIZE,
     EVENTS_IN_PLACE,
+    MORE_EVENTS,
     NO_WARM_TIER,
     begin_move,
     count_exports,
@@ -34,8 +36,7 @@ JANUARY = "events/2025-01-01"
 def open_events(open_shop):
     def install(change="", *replacements):
         shop = open_shop(EVENTS, EVENTS_IN_PLACE + change, NO_WARM_TIER)
-        shop.policy = shop.policy.replace(*NO_WARM_TIER)
-        set_parameter(shop, "tiering.in_place_bytes", "0")
+        shop.policy = shop.policy.replace(*NO_WARM_TIER).replace(*ANY_SIZE)
         set_parameter(shop, "tiering.piece_bytes", "32kB")
         shop.set_policy(*replacements)
         shop.ok("install")
@@ -219,8 +220,15 @@ def test_table_that_is_not_known_to_be_safe_moves_in_batches(open_events, change
     shop.assert_same_answer("events")
 
 
-def test_small_unit_moves_in_batches_by_default(open_shop):
-    assert planned_routes(open_shop(EVENTS, "", NO_WARM_TIER)) == ["batches"]
+def test_policy_chooses_the_route(open_shop):
+    shop = open_shop(EVENTS, "", NO_WARM_TIER)
+    assert planned_routes(shop) == ["batches"]  # the unit is small
+    shop.own(MORE_EVENTS)
+    assert planned_routes(shop) == ["in place"]
+    shop.set_policy(NO_WARM_TIER, with_key("route: batches"))
+    assert planned_routes(shop) == ["batches"]
+    shop.set_policy(ANY_SIZE)
+    assert planned_routes(shop) == ["batches"]  # the rows stay in the warm tier
 
 
 def test_invalid_rows_stay_in_the_table_until_they_are_corrected_or_forced(open_events, tmp_path):
@@ -230,8 +238,9 @@ def test_invalid_rows_stay_in_the_table_until_they_are_corrected_or_forced(open_
     shop.assert_all_in_place("events")
     assert not shop.lake_keys("lake/events/year")
 
-    shop.ok("release", JANUARY, "--force", "--reason", "a test")
-    move(shop)
+    for code in (3, 0):  # a forced unit passes through the warm tier, where it is checked again
+        shop.ok("release", JANUARY, "--force", "--reason", "a test")
+        assert shop.run("events", "to-cold").code == code
     assert (count_exports(shop), shop.count("events")) == (0, 1)
     shop.assert_same_answer("events")
 

@@ -11,7 +11,7 @@ from tests.deployed.cases import Case
 from tests.deployed.project import deployed
 from tests.support.servers.prefect_server import serve
 from tests.support.setups.archived import archived
-from tests.support.setups.in_place import NO_WARM_TIER, count_exports, saved_files, set_parameter
+from tests.support.setups.in_place import ANY_SIZE, MORE_EVENTS, NO_WARM_TIER, count_exports, saved_files
 from tests.support.setups.installation import NOW
 from tests.support.setups.postgres_cluster import postgres_cluster
 from tests.support.setups.shop import EVENTS, TABLES, OrdersInstallation
@@ -19,7 +19,7 @@ from tests.support.setups.shop import EVENTS, TABLES, OrdersInstallation
 pytestmark = pytest.mark.slow
 
 POLICY = """
-shop: {warm_to_cold: 3mo}
+shop: {warm_to_cold: 3mo, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
   events: {class: shop, table: Shop.events, time_column: at, key: [id], unit: 1mo}
@@ -28,10 +28,6 @@ BACKUPS = """backup_strategy:
   postgresql: {full: every 1h, log: continuous, retention: 7d}
   lake: {full: every 1h, retention: 7d}
 """
-MORE_EVENTS = """
-INSERT INTO events SELECT n, n, timestamptz '2025-01-01Z' + n * interval '10 s' FROM generate_series(2001, 100000) n;
-ANALYZE events"""
-"""Makes January large enough to be exported in place without any setting."""
 
 
 def move(shop):
@@ -88,8 +84,7 @@ def test_host_that_is_lost_right_after_the_move_is_recovered_without_its_lake():
 def test_failover_right_after_the_move_loses_no_row(open_shop, fresh_settings, is_replicated):
     with postgres_cluster() as cluster:
         urls = dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(cluster.url))
-        shop = open_shop(EVENTS, "", NO_WARM_TIER, settings=fresh_settings.model_copy(update=urls))
-        set_parameter(shop, "tiering.in_place_bytes", "0")
+        shop = open_shop(EVENTS, "", NO_WARM_TIER, ANY_SIZE, settings=fresh_settings.model_copy(update=urls))
         cluster.await_replay()
         if not is_replicated:
             cluster.cut_off_standby()

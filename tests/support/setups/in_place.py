@@ -15,11 +15,19 @@ from tiering.model import Transition
 NO_WARM_TIER = ("hot_to_warm: 3mo, compression: 3mo, warm_to_cold: 6mo", "warm_to_cold: 3mo")
 """The replacement in the shop's policy that sends its rows directly to the lake."""
 
+ANY_SIZE = ("key: [id], unit: 1mo}", "key: [id], unit: 1mo, route: prefer_in_place}")
+"""The replacement in the shop's policy that exports its few events in place."""
+
 EVENTS_IN_PLACE = """
 ALTER TABLE events ADD who text COLLATE "C", ADD payload jsonb, ADD price numeric;
 UPDATE events SET who = 'person-number-' || id % 7, payload = jsonb_build_object('n', n), price = n / 8.0;
 ANALYZE events"""
 """Gives the shop's events a person and some values that are stored as text."""
+
+MORE_EVENTS = """
+INSERT INTO events SELECT n, n, timestamptz '2025-01-01Z' + n * interval '10 s' FROM generate_series(2001, 100000) n;
+ANALYZE events"""
+"""Makes January large enough to be exported in place without any setting."""
 
 
 def set_parameter(site, name, value):

@@ -17,10 +17,7 @@ WAL_PER_PLANNED_BYTE = 3
 """About what `estimate_worst_wal` gives for each byte of a time range, unless its rows are scattered over the table."""
 
 SIZE_BYTES_MIN = 1 << 20
-"""Smaller time ranges move in batches, which then cost almost nothing and cannot be spoiled by a write.
-
-The PostgreSQL parameter `tiering.in_place_bytes` changes this size.
-"""
+"""By default, smaller time ranges move in batches, which then cost almost nothing and cannot be spoiled by writes."""
 
 DELETE_RECORD_BYTES = 64
 

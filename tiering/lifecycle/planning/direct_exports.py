@@ -15,7 +15,7 @@ from tiering.lifecycle.plan.moves import passes_warm_tier
 from tiering.model import Dataset, Move, State, Transition, Unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.postgres.owner_partitions import is_hypertable
 from tiering.stores.postgres.rows import catalog, in_place
 
@@ -25,8 +25,6 @@ ATTEMPTS_WINDOW = timedelta(hours=1)
 
 Concurrent writes cannot hold up a move in batches.
 """
-
-_CONFIGURED_BYTES_MIN = "SELECT pg_size_bytes(nullif(current_setting('tiering.in_place_bytes', true), ''))"
 
 
 def allows_direct_export(stores: Stores, dataset: Dataset) -> bool:
@@ -60,10 +58,9 @@ def choose_routes(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: 
     with stores.hot.transaction("inspect", dataset.table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if not catalog.is_heap(connection, dataset.table) or is_hypertable(connection, dataset.table):
             return {}
-        if not allows_direct_export(stores, dataset) or dataset.children:
+        if not allows_direct_export(stores, dataset) or dataset.children or dataset.route == "batches":
             return routes
-        configured_bytes = fetch_value(connection, _CONFIGURED_BYTES_MIN)
-        size_bytes_min = limits.SIZE_BYTES_MIN if configured_bytes is None else configured_bytes
+        size_bytes_min = 0 if dataset.route == "prefer_in_place" else limits.SIZE_BYTES_MIN
         wal_budget = stores.policies.budget.wal_bytes
         fitting_moves = {
             move.unit: move
