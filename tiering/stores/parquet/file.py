@@ -205,6 +205,8 @@ def _write_sorted_file(
         if footer:
             writer.add_key_value_metadata(footer)
     file.flush()
+    if per_group < ROW_GROUP_ROWS_MAX:  # or the memory of the verification that follows would add to the writer's
+        pa.default_memory_pool().release_unused()
     return ParquetReceipt(
         rows.row_count, output.size_bytes, output.digest.hexdigest(), sum(rows.longest_values.values())
     )

@@ -232,12 +232,13 @@ class SortedRows:
             run.close()
 
     def release_memory(self) -> None:
-        """Return Arrow's unused memory to the operating system. Arrow's pool would otherwise keep it after each sort
-        step.
+        """Return unused memory to the operating system if values are very long, because they fragment it.
+
+        With shorter values, the next step reuses the memory. If it were released, every page would be faulted in again.
         """
-        pa.default_memory_pool().release_unused()
-        if max(self._longest.values(), default=0) > self._block_bytes:  # malloc retains those of libpq and NumPy
-            pa.system_memory_pool().release_unused()
+        if max(self._longest.values(), default=0) > self._block_bytes:
+            pa.default_memory_pool().release_unused()
+            pa.system_memory_pool().release_unused()  # malloc retains the buffers of libpq and NumPy
 
     def decode(self, table: pa.Table) -> pa.Table:
         """Convert columns of dictionary indices to Arrow dictionary arrays, each with only its own values in sorted
