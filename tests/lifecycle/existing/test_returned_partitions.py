@@ -107,7 +107,9 @@ def tablespace(owner):
         admin.cursor().execute(f"DROP TABLESPACE {name}")
 
 
-def test_the_dump_is_the_same_after_untier(owner, tablespace):
+@pytest.mark.parametrize("wal_budget", ["4GB", pytest.param("1kB", marks=slow)])
+def test_the_dump_is_the_same_after_untier(owner, tablespace, wal_budget):
+    """The budget decides whether the indexes are built after the rows or before them."""
     owner.own(PROTECT.format("january") + SETTINGS)
     owner.own("".join(f"COMMENT ON {target} IS 'it''s 100% \\ {{}}';" for target in COMMENTED))
     owner.own(f'ALTER TABLE january SET TABLESPACE {tablespace}; ALTER INDEX "my key" SET TABLESPACE {tablespace}')
@@ -116,6 +118,7 @@ def test_the_dump_is_the_same_after_untier(owner, tablespace):
     owner.ok("run", "warm-to-cold", "--at", NOW)
     owner.ok("undo", "views/2025-01-01", "--reason", "test", "--at", NOW)
     owner.sql("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO PUBLIC")
+    owner.set_policy(("datasets:", f"sweep: {{wal_budget: {wal_budget}}}\ndatasets:"))
     owner.ok("untier", "views")
     assert owner.dump() == before
     owner.assert_all_in_place("views")

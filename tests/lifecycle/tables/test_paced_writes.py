@@ -65,6 +65,12 @@ datasets:
         assert sum(count for (count,) in counts) == row_count
         assert max(counts) < (PIECE_ROWS_MAX,)
 
+    def count_indexes_built_last(self, table):
+        """Count the indexes that were created by a later transaction than any of the table's rows."""
+        return self.own(f"""SELECT count(*) FROM pg_index JOIN pg_attribute a ON (attrelid, attnum) = (indexrelid, 1)
+                            WHERE indrelid = '{table}'::regclass
+                              AND age(a.xmin) < (SELECT min(age(xmin)) FROM {table})""")[0][0]
+
     def stage_tables(self):
         return self.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'tiering_stage'")
 
@@ -111,6 +117,49 @@ def test_ten_times_the_rows_make_no_transaction_larger(fresh_two_database_settin
     site.ok("untier", "views")
     site.assert_written_in_pieces('"Shop".views', 2751, "hot")
     site.assert_all_in_place("views")
+
+
+def test_a_partition_is_indexed_after_its_rows_only_within_the_wal_budget(fresh_settings, tmp_path):
+    site = Views.create(fresh_settings, tmp_path, 250, 2500)
+    site.own("CREATE INDEX ON views (n); CREATE INDEX ON views_1 (who); CREATE INDEX ON views_2 (who)")
+    site.move("views", "hot-to-warm")
+    site.set_policy(("grace: 1d", "grace: 1d, wal_budget: 400kB"))
+    site.ok("untier", "views")
+    assert [site.count_indexes_built_last(table) for table in ("views_1", "views_2")] == [3, 0]
+    site.assert_all_in_place("views")
+
+
+@slow
+def test_an_untier_that_is_killed_while_it_builds_an_index_blocks_no_migration(fresh_settings, tmp_path):
+    site = Views.create(fresh_settings, tmp_path, 500)
+    site.own("""CREATE FUNCTION wait(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+                AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(71); RETURN n; END';
+                CREATE INDEX waiting ON views_1 (wait(n)); COMMENT ON INDEX waiting IS 'kept'""")
+    before = site.dump()
+    site.move("views", *TO_COLD)
+    is_building = """SELECT 1 FROM pg_stat_progress_create_index JOIN pg_locks USING (pid)
+                     WHERE datname = current_database() AND locktype = 'advisory' AND NOT granted"""
+    with site.uncommitted("SELECT pg_advisory_xact_lock(71)"):
+        child = Child(run_command, tmp_path, "untier", "views")
+        wait_until(lambda: site.sql(is_building), "the index is being built")
+        site.own("LOCK views NOWAIT")
+        assert site.sql("SELECT indexname FROM pg_indexes WHERE schemaname = 'hot'") == []
+        child.kill()
+    site.assert_same_answer("views")
+    site.ok("untier", "views")
+    assert site.dump() == before
+    site.assert_all_in_place("views")
+
+
+@slow
+def test_rows_that_fail_the_build_of_a_unique_index_are_withheld(fresh_settings, tmp_path):
+    site = Views.create(fresh_settings, tmp_path, 250)
+    site.both("INSERT INTO views (at, n) SELECT at, n FROM views WHERE n = 7")
+    site.move("views", "hot-to-warm")
+    site.own("CREATE UNIQUE INDEX ON views (n, at)")
+    [unit] = site.tiering("untier", "views", "--json").json["units"]
+    assert (unit["withheld"], site.count("views")) == (1, 251)
+    site.assert_same_answer("views")
 
 
 def test_a_wait_fails_when_the_lag_does_not_shrink(fresh_settings, tmp_path):

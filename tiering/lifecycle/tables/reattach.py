@@ -21,7 +21,7 @@ from tiering.lifecycle.rows.return_rows import ReturnedRows, describe_refusals, 
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.stores.stage_tables import drop_stage_table
 from tiering.lifecycle.tables.detach import follow_migration, require_unaltered
-from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
+from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage, can_index_afterwards
 from tiering.model import Dataset, State, Unit
 from tiering.model.partition_definition import PartitionDefinition
 from tiering.stores.ledger.move_details import PartitionDetails
@@ -109,6 +109,13 @@ def _attach_copy(
     pacer = pacer_of(stores, stores.hot, dataset)
     column_names = {column.field_id: column.name for column in read_layout(stores, dataset).live}
     rebuild = PartitionRebuild(dataset, unit, partitions.stage_table(unit, "back"), name, definition, column_names)
+    # If each row is checked as it arrives, the unique indexes must exist by then.
+    if not _checks_each_row(split, sifts):
+        with stores.hot.transaction("inspect", table) as connection:
+            is_small = can_index_afterwards(
+                pacer, partitions.size_bytes(connection, table), rebuild.count_index_builds(connection)
+            )
+        rebuild = replace(rebuild, builds_indexes_last=is_small)
     copy = Stage(rebuild.stage, parent, unit, pacer, fence, rebuild.create)
     refused = Stage(_refused_table(unit), partitions.sealed_parent(dataset.name), unit, pacer, fence)
 
@@ -160,15 +167,22 @@ def _fill_copy(
     if sifts:
         with copy.transaction() as connection:
             allow_writes(connection, _refused_table(copy.unit))
-    checks_each_row = sifts or len(split.pieces) > VALIDATED_PIECES_MAX
+    checks_each_row = _checks_each_row(split, sifts)
     if checks_each_row:
         _add_foreign_keys(copy, rebuild)
     count = copy.write_pieces(split, copy_piece, "return")
+    if rebuild.builds_indexes_last:
+        with copy.transaction() as connection:
+            rebuild.add_indexes(connection)
     if not checks_each_row:
         _add_foreign_keys(copy, rebuild)
     with copy.transaction() as connection:
         execute_format(connection, "ANALYZE {}", copy.table)
     return count, list(dict.fromkeys(causes))
+
+
+def _checks_each_row(split: SplitRelation, sifts: bool) -> bool:
+    return sifts or len(split.pieces) > VALIDATED_PIECES_MAX
 
 
 def _refused_table(unit: Unit) -> str:

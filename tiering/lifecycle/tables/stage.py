@@ -5,9 +5,9 @@ erasure may rewrite the source and drop the staging table, or a migration may ch
 begins with a check (the "fence"), which locks what the copy relies on and raises if it has changed. A row is therefore
 never written after an erasure has removed it from the source.
 
-Indexes are created before the rows arrive, because building an index is a single statement whose WAL cannot be
-throttled. An interrupted copy starts again. Until then, erasures and the cleanup job treat it like any other staging
-table.
+A large table gets its indexes before the rows arrive, because building an index is a single statement whose WAL cannot
+be throttled (see `can_index_afterwards`). An interrupted copy starts again. Until then, erasures and the cleanup job
+treat it like any other staging table.
 """
 
 from __future__ import annotations
@@ -41,6 +41,9 @@ from tiering.stores.progress import Progress
 
 WRITE_BYTES = 8 << 20
 """The bytes of rows written per transaction: about a second of work for a table with a few indexes."""
+
+INDEXED_AFTERWARDS_BYTES_MAX = 256 << 20
+"""The largest table whose indexes are built after its rows. Building one index on it takes a few seconds."""
 
 PIECES_PER_ATTEMPT = 10
 LOCK_ATTEMPTS_MAX = 30
@@ -256,6 +259,15 @@ class Stage:
         retry = with_attempts(retry_while_moving, attempts)
         # A lock timeout and an outdated copy both raise CommitConflict. The check ends the retries for the latter.
         return retry.copy(before_sleep=lambda _: self.require_current())(run)
+
+
+def can_index_afterwards(pacer: WritePacer, table_bytes: int, index_count: int) -> bool:
+    """Return whether a table is small enough to be indexed after it is filled, which halves the WAL and the CPU time.
+
+    The builds cannot pause, so their WAL must fit the budget. Each index is assumed to be as large as the table.
+    """
+    fits_budget = not pacer.wal_bytes_max or table_bytes * index_count <= pacer.wal_bytes_max
+    return fits_budget and table_bytes <= INDEXED_AFTERWARDS_BYTES_MAX
 
 
 def _number_pieces(batches: Iterable[pa.RecordBatch], piece_bytes: int) -> Iterator[tuple[int, pa.RecordBatch]]:

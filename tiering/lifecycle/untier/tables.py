@@ -21,6 +21,7 @@ from tiering.lifecycle.held_ranges import lock_dataset_holds
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.columns import record_layout
+from tiering.lifecycle.schema.table_layout import OwnerPartitions, read_table_layout
 from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.lifecycle.stores.waiting_rows import WaitingRows, list_action_keys
 from tiering.lifecycle.tables.detach import follow_migration
@@ -35,7 +36,7 @@ from tiering.lifecycle.untier.effects import (
     require_same_copy,
     verify_returned_rows,
 )
-from tiering.model import Column, Dataset, Tier, Unit
+from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UNUSUAL_KEEP, UnitRecord
 from tiering.stores.ledger.trash import put_in_trash
@@ -102,6 +103,9 @@ class TableUntier(UntierEffects):
         sealed_parent = partitions.sealed_parent(dataset.name)
         stage = Stage(partitions.stage_table(unit, "back"), sealed_parent, unit, pacer, fence, has_owner_checks=True)
 
+        # The key serves the overlay, and a return in batches. A partition is rebuilt without reading it.
+        needs_key = leftover or not _returns_as_partition(stores, dataset, unit)
+
         def load() -> None:
             verify = partial(verify_returned_rows, unit, old_copy.row_count)
             load_stage(stores, dataset, old_copy, columns, stage, verify)
@@ -109,8 +113,9 @@ class TableUntier(UntierEffects):
                 _overlay_leftover(stage, dataset, leftover, columns)
 
         with stage.hold(dataset):
-            with stage.transaction() as connection:
-                sealed.add_primary_key(connection, stage.table, dataset)
+            if needs_key:
+                with stage.transaction() as connection:
+                    sealed.add_primary_key(connection, stage.table, dataset)
             try:
                 load()
             except errors.PermanentError as exc:
@@ -168,6 +173,13 @@ class TableUntier(UntierEffects):
                 trash_table=waiting.trash_tables.get(member.name, ""),
             )
         return handovers
+
+
+def _returns_as_partition(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+    """Return whether a time range left the application's table as a whole partition, which must be rebuilt."""
+    if not isinstance(read_table_layout(stores, dataset), OwnerPartitions):
+        return False
+    return any(move.partition.name for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin))
 
 
 def _split_leftover(stores: Stores, dataset: Dataset, unit: Unit) -> SplitRelation | None:

@@ -1,14 +1,15 @@
 """Recreate a partition whose rows are being moved back into the application's table.
 
 The partition is built from its parent's current definition, and from its own definition as recorded by
-`partition_record.py`. Anything that needs a scan or a rewrite is applied while the new table is still empty. Triggers,
-policies and grants are added after the rows, in the transaction that attaches the table. The functions run in the
-caller's transaction.
+`partition_record.py`. Anything that needs a scan or a rewrite is applied while the new table is still empty, except
+that the indexes may be built after the rows. Triggers, policies and grants are added in the transaction that attaches
+the table. The functions run in the caller's transaction.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -30,6 +31,12 @@ log = logging.getLogger(__name__)
 
 _OUTDATED = ("42", "3F", "22", "0A", "55000")
 """The SQLSTATEs of a statement that no longer fits the schema, as when its column, role or enum label is gone."""
+
+_NAME = r"""(?:"[^"]*"|[^ "])+"""
+_NEW_INDEX = rf"CREATE (UNIQUE )?INDEX |ALTER TABLE {_NAME} ADD CONSTRAINT {_NAME} (PRIMARY KEY|UNIQUE|EXCLUDE) "
+_INDEX_CHANGE = rf"(ALTER|REINDEX|COMMENT ON) INDEX |ALTER TABLE {_NAME} (CLUSTER ON|REPLICA IDENTITY USING INDEX) "
+_INDEX_STATEMENT = re.compile(f"{_NEW_INDEX}|{_INDEX_CHANGE}")
+"""Matches the recorded statements that create or name an index. The stored definitions have no phase for these."""
 
 _PARENT_COLUMNS = f"""
     SELECT attname, concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
@@ -92,7 +99,8 @@ def _staged_name(partition: str) -> str:
 class PartitionRebuild:
     """Rebuilds a partition of the application's table, by creating the table `stage` and later attaching it as `name`.
 
-    `column_names` maps field IDs to the current column names in the application's table.
+    `column_names` maps field IDs to the current column names in the application's table. With `builds_indexes_last`,
+    the table is created without indexes, and the caller must call `add_indexes` once it is filled.
     """
 
     dataset: Dataset
@@ -101,6 +109,11 @@ class PartitionRebuild:
     name: str
     definition: PartitionDefinition
     column_names: Mapping[int, str]
+    builds_indexes_last: bool = False
+
+    def count_index_builds(self, connection: Connection) -> int:
+        """Return the most indexes that `add_indexes` may build. Changing an index counts too, as it can rewrite it."""
+        return len(fetch_about(connection, self.dataset.hot_table, _PARENT_INDEXES)) + len(self._index_statements())
 
     def create(self, connection: Connection) -> None:
         """Create the empty table that will become the partition, with its storage settings, indexes and valid
@@ -119,15 +132,30 @@ class PartitionRebuild:
         if not self.definition.version:
             clauses = fetch_about(connection, parent, _ASSUMED_CLAUSES)
             self._try_each(connection, [f"ALTER TABLE {regclass(table)} {clause}" for (clause,) in clauses])
-        self._create_parent_indexes(connection, table)
-        self._replay(connection, table, RebuildPhase.EMPTY)
+        statements = self.definition.statements_of(RebuildPhase.EMPTY)
+        if self.builds_indexes_last:
+            statements = [statement for statement in statements if not _INDEX_STATEMENT.match(statement)]
+        else:
+            self._create_parent_indexes(connection, table)
+        self._replay(connection, table, statements)
         partitions.rename_table(connection, table, self.stage)
+
+    def add_indexes(self, connection: Connection) -> None:
+        """Build the indexes of the filled table, and run the recorded statements that name them."""
+        table = _staged_name(self.name)
+        partitions.rename_table(connection, self.stage, table)
+        self._create_parent_indexes(connection, table)
+        self._replay(connection, table, self._index_statements())
+        partitions.rename_table(connection, table, self.stage)
+
+    def _index_statements(self) -> list[str]:
+        return list(filter(_INDEX_STATEMENT.match, self.definition.statements_of(RebuildPhase.EMPTY)))
 
     def add_foreign_keys(self, connection: Connection) -> None:
         """Add the partition's own foreign keys as NOT VALID. The caller validates them afterwards."""
         table = _staged_name(self.name)
         partitions.rename_table(connection, self.stage, table)
-        self._replay(connection, table, RebuildPhase.FOREIGN_KEYS)
+        self._replay(connection, table, self.definition.statements_of(RebuildPhase.FOREIGN_KEYS))
         partitions.rename_table(connection, table, self.stage)
 
     def plan_protection(self, connection: Connection) -> list[str]:
@@ -167,7 +195,9 @@ class PartitionRebuild:
         parent = self.dataset.hot_table
         partitions.rename_table(connection, self.stage, self.name)
         owner_partitions.copy_owner(connection, self.name, parent)
-        self._replay(connection, self.name, RebuildPhase.FILLED, RebuildPhase.ROW_SECURITY)
+        self._replay(
+            connection, self.name, self.definition.statements_of(RebuildPhase.FILLED, RebuildPhase.ROW_SECURITY)
+        )
         self._try_each(connection, protection)
         own_checks = dict(fetch_about(connection, self.name, _CHECKS))
         for name, check in fetch_about(connection, parent, _CHECKS):
@@ -204,9 +234,11 @@ class PartitionRebuild:
             execute(connection, set_tablespace, (tablespace,))
             if key:
                 constraint = f"CONSTRAINT {quoted_name}" if quoted_name else ""
-                execute(connection, f"ALTER TABLE {regclass(table)} ADD {constraint} {key}")
+                statement = f"ALTER TABLE {regclass(table)} ADD {constraint} {key}"
             else:
-                execute(connection, f"CREATE {kind} {quoted_name} ON {regclass(table)} {method}")
+                statement = f"CREATE {kind} {quoted_name} ON {regclass(table)} {method}"
+            with database_times(connection):  # building an index evaluates its expressions
+                execute(connection, statement)
         execute(connection, set_tablespace, ("",))
 
     @contextmanager
@@ -221,8 +253,8 @@ class PartitionRebuild:
         with _renaming(connection, self.name, "CONSTRAINT", {name: names[name] for name in own_names & names.keys()}):
             yield
 
-    def _replay(self, connection: Connection, table: str, *phases: RebuildPhase) -> None:
-        """Run the recorded DDL statements of the given phases on the table.
+    def _replay(self, connection: Connection, table: str, statements: Sequence[str]) -> None:
+        """Run recorded DDL statements on the table.
 
         Columns that have been renamed since the statements were recorded get their old names back temporarily.
         """
@@ -235,7 +267,7 @@ class PartitionRebuild:
                 old_names.setdefault(name, f"tiering_f{field_id}")
         _rename_columns(connection, table, old_names)
         with database_times(connection):  # adding a CHECK constraint evaluates it
-            self._try_each(connection, self.definition.statements_of(*phases))
+            self._try_each(connection, statements)
         _rename_columns(connection, table, {old: new for new, old in old_names.items()})
 
     def _try_each(self, connection: Connection, statements: Iterable[str]) -> None:
