@@ -23,7 +23,7 @@ from tiering.lifecycle.planning.survey import read_active_pins
 from tiering.lifecycle.planning.survey import require_dataset as require_dataset
 from tiering.lifecycle.planning.survey import survey_dataset as survey_dataset
 from tiering.lifecycle.retention import unusual_expiry
-from tiering.lifecycle.rows.return_rows import resume_return
+from tiering.lifecycle.rows.return_rows import resume_autovacuum, resume_return
 from tiering.lifecycle.schema.dropped_tables import find_dropped_relative
 from tiering.lifecycle.steps import StepResult, run_group
 from tiering.model import Dataset, Move, Plan, Receipt, State, Transition, Unit
@@ -98,6 +98,8 @@ def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, ow
     for record in moves:
         if record.state is State.QUARANTINED and not find_dropped_relative(stores, dataset):
             resume_return(MoveContext(stores, dataset, record, now, owner))
+    if dataset.table:
+        resume_autovacuum(stores, dataset)
     return kind_of(dataset).retire_leftover_sources(
         stores, dataset, now, owner, lambda move_id: run_moves(stores, [move_id], now, owner, [MoveStep.COMMIT])
     )

@@ -83,13 +83,14 @@ def return_sealed_rows(stores: Stores, dataset: Dataset, table: str) -> Returned
         CommitConflict: A table or a conflicting row stayed locked.
         IncompatibleColumns: A column's type has changed, and the rows no longer fit.
     """
-    _retry_on_conflict(_unfence_table, stores, table)
+    _retry_on_conflict(_unfence_table, stores, dataset, table)
     return _retry_on_conflict(_drain_sealed_table, stores, dataset, table, _ReturnTally(tries_every_row=True))
 
 
-def _unfence_table(stores: Stores, table: str) -> None:
+def _unfence_table(stores: Stores, dataset: Dataset, table: str) -> None:
     with stores.hot.transaction("return rows of", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         sealed.allow_writes(connection, table)
+        sealed.resume_autovacuum(connection, dataset, table)  # rows that cannot return stay in this table
 
 
 def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _ReturnTally) -> ReturnedRows:
@@ -220,7 +221,7 @@ def return_quarantined_rows(context: MoveContext) -> MoveRecord:
     try:
         with stores.warm.transaction("return rows of", table) as ledger:
             stores.ledger.require_lease(ledger, context.record)
-            _unfence_table(stores, table)
+            _unfence_table(stores, context.dataset, table)
         return_problem = _retry_on_conflict(_drain_sealed_table, stores, context.dataset, table, _ReturnTally()).problem
     except (errors.CommitConflict, errors.IncompatibleColumns) as exc:
         return_problem = f"the rows in {table}, because {exc.cause}"
@@ -243,6 +244,18 @@ def resume_return(context: MoveContext) -> None:
             # An operator may have released the move before the lease was taken.
             if record.state is State.QUARANTINED:
                 return_quarantined_rows(context.with_record(record))
+
+
+def resume_autovacuum(stores: Stores, dataset: Dataset) -> None:
+    """Let autovacuum process the tables whose rows were bound for S3, but which an earlier run left in the database.
+
+    If a table is locked, the next run tries again.
+    """
+    with (
+        suppress(errors.CommitConflict),
+        stores.hot.transaction("resume autovacuum of", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
+    ):
+        sealed.resume_autovacuum(connection, dataset)
 
 
 def _find_sealed_table(context: MoveContext) -> str:

@@ -16,6 +16,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.plan.moves import passes_warm_tier
 from tiering.lifecycle.planning.row_survey import movable_rows_condition
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
 from tiering.lifecycle.schema.table_layout import require_batches_movable
@@ -130,7 +131,11 @@ def _open_sealed_table(context: MoveContext) -> str:
         stores.ledger.require_lease(ledger, context.record)
         partition = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
         if partition is None:
-            return sealed.create_sealed(connection, dataset, unit)
+            table = sealed.create_sealed(connection, dataset, unit)
+            # If the rows stay in the database after all, `finish_interrupted_moves` reverts this in the next run.
+            if passes_warm_tier(dataset, unit, context.now):
+                sealed.postpone_autovacuum(connection, table)
+            return table
         # With two databases, the previous generation's sealed table stays attached until it is retired.
         if unit.generation > 1 and partition.name != partitions.hot_partition(unit):
             raise errors.CommitConflict(

@@ -21,6 +21,7 @@ from tiering.stores.postgres.connection import (
     column_list,
     execute,
     execute_format,
+    fetch,
     fetch_value,
     identifier,
 )
@@ -31,6 +32,9 @@ from tiering.stores.postgres.rows.children import foreign_key
 
 _DELETABLE = "ALTER TABLE {} REPLICA IDENTITY FULL"
 """SQL that permits DELETE on a table without a primary key, which a publication FOR ALL TABLES would forbid."""
+
+_NEVER_ANALYZE = "autovacuum_analyze_threshold=2147483647"
+"""A storage parameter that keeps autovacuum from analyzing a table. It also marks the tables that Tiering has set."""
 
 _ALL_ROWS = sql.SQL("true")
 
@@ -76,6 +80,29 @@ def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
     partitions.create_partition(connection, table, parent, unit, dataset)
     execute_format(connection, _DELETABLE, table)
     return table
+
+
+def postpone_autovacuum(connection: Connection, table: str) -> None:
+    """Keep autovacuum from processing a table's new rows, which is wasted work if the table is dropped soon.
+
+    Autovacuum is not disabled, because it must still remove deleted rows, such as those of an erasure.
+    """
+    statement = """ALTER TABLE {} SET (autovacuum_vacuum_insert_threshold = -1,
+                                       toast.autovacuum_vacuum_insert_threshold = -1, {})"""
+    execute_format(connection, statement, table, sql.SQL(_NEVER_ANALYZE))
+
+
+def resume_autovacuum(connection: Connection, dataset: Dataset, table: str = "") -> None:
+    """Revert `postpone_autovacuum` on a dataset's holding tables and warm partitions, or only on `table`."""
+    query = """SELECT nspname || '.' || relname FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid
+               JOIN pg_namespace n ON n.oid = relnamespace
+               WHERE inhparent IN (to_regclass(%s), to_regclass(%s)) AND %s = ANY(reloptions)"""
+    parents = partitions.sealed_parent(dataset.name), partitions.warm_parent(dataset.name)
+    statement = """ALTER TABLE IF EXISTS {} RESET (autovacuum_vacuum_insert_threshold,
+                       toast.autovacuum_vacuum_insert_threshold, autovacuum_analyze_threshold)"""
+    for (name,) in fetch(connection, query, (*map(partitions.regclass, parents), _NEVER_ANALYZE)):
+        if not table or name == table:
+            execute_format(connection, statement, name)
 
 
 def seal_late_table(connection: Connection, child: Dataset, unit: Unit) -> str:
