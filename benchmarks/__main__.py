@@ -47,6 +47,7 @@ from benchmarks.moves import (
     footprint_speed,
     metadata,
     ordinary,
+    owner_load,
     plan,
     round_trip,
     space,
@@ -88,6 +89,7 @@ GROUPS = tuple(
         wide,
         space,
         footprint_speed,
+        owner_load,
         update,
         pgbackrest,
     )

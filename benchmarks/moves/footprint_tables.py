@@ -17,7 +17,7 @@ CREATE TABLE public.events (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), at ti
 CREATE INDEX ON public.events (at);
 CREATE INDEX ON public.events (account);
 INSERT INTO public.events (at, account, level, ip, tags, amount, message, payload)
-SELECT timestamptz '2024-01-01Z' + interval '63000000 s' / {rows} * n, n % 5000,
+SELECT timestamptz '2024-01-01Z' + interval '{seconds} s' / {rows} * n, n % 5000,
     ('{{debug,info,warn}}'::public.lvl[])[1 + n % 3], '192.0.2.0'::inet + n % 250, ARRAY['t' || n % 7, 'u' || n % 90],
     n % 9999 / 100.0, 'request ' || md5(n::text) || ' finished for account ' || n % 5000,
     jsonb_build_object('path', '/api/v1/items/' || n, 'status', 200 + n % 3, 'agent', repeat('Mozilla ', 12),
@@ -42,8 +42,8 @@ datasets:
 """
 
 
-def create_table(context: BenchmarkContext, database: str, table: str, rows: int) -> None:
-    """Create and fill `events` (530 bytes a row) or `reports` (20 KB a row, 350 bytes on disk)."""
-    context.admin(_TABLES[table].format(rows=rows, now=NOW), database)
+def create_table(context: BenchmarkContext, database: str, table: str, rows: int, seconds: int = 63_000_000) -> None:
+    """Create and fill `events` (530 bytes a row, over `seconds`) or `reports` (20 KB a row, 350 bytes on disk)."""
+    context.admin(_TABLES[table].format(rows=rows, now=NOW, seconds=seconds), database)
     context.admin(f"VACUUM (ANALYZE) public.{table}", database)
     context.settle()

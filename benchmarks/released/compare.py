@@ -55,13 +55,19 @@ STATEMENT = "SELECT count(*), max(close) FROM market_bars WHERE symbol = '600007
 _numbers = itertools.count(1)
 
 
-def _pairs(
-    ground: BenchmarkContext, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool, release: str = RELEASE
-) -> list[tuple[Any, Any]]:
+def prepare_release(release: str) -> Path:
+    """Check out a release, compile its kernels, and return its directory."""
     released = check_out(release, with_benchmarks=True)
     kernels = "tiering.kernels" if (released / "tiering" / "kernels.py").exists() else "tiering.stores.kernels"
     compiling = [sys.executable, "-m", kernels]  # or its first run would be timed with that
     subprocess.run(compiling, cwd=released, env=_environment(released), check=True)
+    return released
+
+
+def _pairs(
+    ground: BenchmarkContext, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool, release: str = RELEASE
+) -> list[tuple[Any, Any]]:
+    released = prepare_release(release)
     return alternate(
         side(PROJECT), side(released), LATEST_PAIRS if release == LATEST else ground.pairs, warm_up=warm_up
     )

@@ -100,6 +100,26 @@ def documents_to_lake(settings, count, seed, servers):
     return seconds
 
 
+def run_commands(settings, directory, commands, postgres):
+    """Run `tiering` commands, and return what the last one cost. The earlier ones load the libraries."""
+    from tests.support.setups.installation import Installation
+
+    site = Installation(Path(directory))
+    counters = "SELECT (pg_current_wal_insert_lsn() - '0/0')::int8, pg_database_size(current_database())"
+
+    def read_counters():
+        [(wal_bytes, disk_bytes)] = site.sql(counters)
+        server_seconds = cpu_seconds([postgres]) - time.process_time()
+        return {"wal": wal_bytes, "disk": disk_bytes, "server": server_seconds, "client": time.process_time()}
+
+    for words in commands[:-1]:
+        site.ok(*words)
+    site.sql("CHECKPOINT")
+    before = read_counters()
+    site.ok(*commands[-1])
+    return {name: total - before[name] for name, total in read_counters().items()} | {"rss_mb": child.peak_mb()}
+
+
 def fill_warm(settings, days, minutes, seed):
     """Load some days of bars, and compress them in the warm tier."""
     with opened(settings, DAY) as (stores, dataset):
@@ -129,6 +149,6 @@ def read_warm(settings, days, postgres):
 
 if __name__ == "__main__":
     arguments = json.load(sys.stdin)
-    jobs = (fill_day, move_day, move_documents, documents_to_lake, fill_warm, read_warm)
+    jobs = (fill_day, move_day, move_documents, documents_to_lake, run_commands, fill_warm, read_warm)
     job = {one.__name__: one for one in jobs}[sys.argv[1]]
     print(json.dumps(job(child.settings_of(arguments.pop("values")), **arguments)))
