@@ -66,7 +66,7 @@ _MS = timedelta(milliseconds=1)
 _HOUR = timedelta(hours=1)
 _TICK = timedelta(microseconds=1)
 
-_BATCH_BYTES = 3 << 19
+_BATCH_BYTES = 9 << 19
 _ASSUMED_BYTES = 1536
 """Document size assumed until one is read, if the server reports none. A batch never exceeds 16 MiB anyway."""
 _INSERT_DOCUMENTS = 4000
