@@ -16,6 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -128,17 +129,25 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
     return {"parts": seconds}
 
 
-def documents(values: dict[str, str]) -> Found:
-    """Move the oldest due unit of news hot to warm and on to cold: the whole protocol, each way."""
+def documents(values: dict[str, str], mongo: int | None = None) -> Found:
+    """Move the oldest due unit of news hot to warm and on to cold: the whole protocol, each way.
+
+    With the process ID `mongo`, also measure the CPU seconds of this process and MongoDB until the first commit.
+    """
+    from benchmarks.moves.cpu_clock import sample_cpu_seconds
     from benchmarks.world import opened_documents
     from tiering.model import Transition
 
     _import_as_a_flow_run()
     with opened_documents(settings_of(values)) as (stores, dataset):
-        return {
-            "warm": _move_documents(stores, dataset, Transition.HOT_TO_WARM),
-            "cold": _move_documents(stores, dataset, Transition.WARM_TO_COLD),
-        }
+        with sample_cpu_seconds(mongo) if mongo else nullcontext([]) as samples:
+            warm = _move_documents(stores, dataset, Transition.HOT_TO_WARM)
+        if samples:
+            first = max(used for at, used in samples if at <= warm["planned_at"])
+            warm["cpu_seconds"] = (
+                min(used for at, used in samples if at >= warm["planned_at"] + warm["committed"]) - first
+            )
+        return {"warm": warm, "cold": _move_documents(stores, dataset, Transition.WARM_TO_COLD)}
 
 
 def _move_documents(stores: Any, dataset: Any, transition: Any) -> Found:
@@ -160,6 +169,7 @@ def _move_documents(stores: Any, dataset: Any, transition: Any) -> Found:
     assert receipt.state == "COMMITTED", receipt
     stages = dict(receipt.stage_seconds)
     return {
+        "planned_at": planned,
         "committed": verified - planned + stages["commit"],
         "settled": done - verified - stages["commit"],
         "whole": done - began,

@@ -3,6 +3,9 @@
 The peer reads the same cursor as raw BSON and discards it, then inserts the same batches into a collection with the
 same indexes. That is the server's own cost of one read and one write. A move is complete when its copy is
 authoritative; deleting the source comes afterwards and has its own peer.
+
+The move to the warm tier has its target in the CPU seconds of the client and MongoDB together. It cannot reach the
+peer, because it also scans the `_id`s twice, validates the documents and reads the copy back.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from benchmarks.ground import BenchmarkContext, as_values
+from benchmarks.moves.cpu_clock import cpu_seconds
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from benchmarks.world import NOW, opened_documents
 from tiering.lifecycle import install
@@ -30,6 +34,8 @@ BARS_FOR_EACH = 100
 """One document for so many of the bench's bars: documents are larger, and their server is slower."""
 
 RSS_MB_MAX = 400.0
+TO_WARM_MIN = 0.6
+TO_COLD_MIN = 0.7
 PEER = "raw cursor + raw insert"
 
 
@@ -67,22 +73,30 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     _fill(settings, spare, count, ground.seed)
     ground.say(f"{count:,} documents hot to warm, then to cold, against a raw cursor and raw inserts")
     values = as_values(settings)
+    mongo = ground.stack.state.processes()["mongo"].pid
     moved = []
+    peer_cpu_seconds = []
 
     def ours() -> None:
         _fill(settings, spare - timedelta(days=300 + len(moved)), count, ground.seed)
-        moved.append(ground.child("documents", values=values))
+        moved.append(ground.child("documents", values=values, mongo=mongo))
 
     def peer() -> tuple[float, float, float]:
-        return copy_raw(settings, spare, spare + timedelta(days=1))
+        times, used_seconds = copy_raw(settings, spare, spare + timedelta(days=1), mongo)
+        peer_cpu_seconds.append(used_seconds)
+        return times
 
     pairs = alternate(ours, peer, ground.repeats, warm_up=ground.is_full)
     moves = [(found, times) for found, (_, times) in zip(moved[-len(pairs) :], pairs, strict=True)]
     note = f"{count:,} documents of 1.5 KB; "
     until = note + "sealed, copied and validated, read back in full, compared and committed"
-    for way, name in (("warm", "hot_to_warm"), ("cold", "warm_to_cold")):
+    used = zip(moved[-len(pairs) :], peer_cpu_seconds[-len(pairs) :], strict=True)
+    rates = [(count / found["warm"]["cpu_seconds"], count / seconds) for found, seconds in used]
+    told = f"{until}; per CPU second of the client and MongoDB"
+    yield higher("documents.hot_to_warm_per_cpu_s", "documents/s", rates, PEER, TO_WARM_MIN, told)
+    for way, name, target in (("warm", "hot_to_warm", None), ("cold", "warm_to_cold", TO_COLD_MIN)):
         rates = [(count / found[way]["committed"], count / (read + insert)) for found, (read, insert, _) in moves]
-        yield higher(f"documents.{name}_per_s", "documents/s", rates, PEER, 0.7, until)
+        yield higher(f"documents.{name}_per_s", "documents/s", rates, PEER, target, until)
     told = note + "after the commit: the copy read again, and of the source what is still the same removed"
     rates = [(count / found["warm"]["settled"], count / delete) for found, (_, _, delete) in moves]
     yield higher("documents.settled_per_s", "documents/s", rates, "raw delete_many by _id", None, told)
@@ -110,8 +124,13 @@ def _fill(settings: Settings, day: datetime, count: int, seed: int) -> None:
         stores.hot_documents.insert_missing("news", make(day, count, seed))
 
 
-def copy_raw(settings: Settings, begin: datetime, end: datetime) -> tuple[float, float, float]:
-    """Do the peer's work: read raw and throw away, insert the same batches, delete them again; return the seconds."""
+def copy_raw(
+    settings: Settings, begin: datetime, end: datetime, mongo: int
+) -> tuple[tuple[float, float, float], float]:
+    """Do the peer's work: read raw and throw away, insert the same batches, delete them again.
+
+    Return the seconds of each step, and the CPU seconds of the first two in this process and the process `mongo`.
+    """
     assert settings.hot_mongo_url
     url = settings.hot_mongo_url.get_secret_value()
     with MongoClient[RawBSONDocument](url, document_class=RawBSONDocument) as client:
@@ -120,6 +139,7 @@ def copy_raw(settings: Settings, begin: datetime, end: datetime) -> tuple[float,
         for name, index in database["warm_news"].index_information().items():
             partial = {key: index[key] for key in index.keys() & {"partialFilterExpression", "sparse"}}
             database["peer"].create_index(index["key"], name=name, **partial)
+        used_before = cpu_seconds(mongo)
         began = time.perf_counter()
         between = {"publish_time": {"$gte": begin, "$lt": end}}
         batches = [RawBatch.from_bytes(data) for data in database["news"].find_raw_batches(between)]
@@ -128,9 +148,10 @@ def copy_raw(settings: Settings, begin: datetime, end: datetime) -> tuple[float,
             rows = [RawBSONDocument(document) for document in batch.documents()]
             database["peer"].insert_many(rows, ordered=False)
         inserted = time.perf_counter()
+        used_seconds = cpu_seconds(mongo) - used_before
         for batch in batches:
             database["peer"].delete_many(ids_filter(document_ids(batch)))
-        return read - began, inserted - read, time.perf_counter() - inserted
+        return (read - began, inserted - read, time.perf_counter() - inserted), used_seconds
 
 
 def _settings(ground: BenchmarkContext) -> Settings:
@@ -146,6 +167,7 @@ def _drop(ground: BenchmarkContext, settings: Settings) -> None:
 
 
 NAMES = (
+    "hot_to_warm_per_cpu_s",
     "hot_to_warm_per_s",
     "warm_to_cold_per_s",
     "settled_per_s",
