@@ -14,6 +14,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle import install
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.live_view import suspend_view
+from tiering.lifecycle.tables.saved_file import unpack_saved_file
 from tiering.model import Dataset
 from tiering.model.columns import without_schema
 from tiering.stores.advisory_locks import Lock
@@ -38,6 +39,7 @@ def begin_migration(stores: Stores) -> list[str]:
             for table in tables:
                 if enum_columns.list_enum_columns(connection, table):
                     expand_copy(connection, table)
+                    unpack_saved_file(stores, connection, table)
             recorded_names = dict[str, str]()
             for dataset in datasets:
                 companions = _list_companions(connection, dataset)

@@ -125,6 +125,43 @@ def test_lost_lake_returns_from_the_saved_file_with_rows_merged_since(open_event
     shop.assert_same_answer("events")
 
 
+MOODS = """; CREATE TYPE mood AS ENUM ('calm', 'so so', 'busy');
+    ALTER TABLE events ADD mood mood; UPDATE events SET mood = (enum_range(mood))[id % 4]"""
+SWAP_LABELS = """ALTER TYPE mood RENAME VALUE 'calm' TO 'x'; ALTER TYPE mood RENAME VALUE 'busy' TO 'calm';
+                 ALTER TYPE mood RENAME VALUE 'x' TO 'busy'"""
+
+
+def test_renamed_enum_label_cancels_an_export_and_is_followed_by_the_saved_file(open_events):
+    shop = open_events(MOODS)
+    move_id = begin_move(shop)
+    run_steps(shop, move_id, BEFORE_COMMIT)
+    shop.both(SWAP_LABELS)
+    assert run_steps(shop, move_id, MoveStep).state is State.RECLAIMED
+    move(shop)
+    assert count_exports(shop) == 1
+    shop.assert_same_answer("events")
+
+    shop.both(SWAP_LABELS)
+    destroy_lake(shop)
+    shop.ok("reconcile", "--at", NOW)
+    moods = "SELECT id, mood::text FROM {} WHERE id > 0 ORDER BY id"
+    assert shop.sql(moods.format("warm.events")) == shop.twin(moods.format("events"))
+
+
+def test_enum_can_be_replaced_while_its_saved_file_is_kept(open_events):
+    shop = open_events(MOODS)
+    move(shop)
+    shop.ok("enum-migration", "begin")
+    shop.both(
+        """ALTER TYPE mood RENAME TO old_mood; CREATE TYPE mood AS ENUM ('busy', 'calm', 'new', 'so so');
+           ALTER TABLE events ALTER mood TYPE mood USING mood::text::mood; DROP TYPE old_mood"""
+    )
+    shop.ok("enum-migration", "end")
+    shop.ok("undo", JANUARY, "--at", NOW)
+    assert (count_exports(shop), shop.count("warm.events")) == (1, 2000)
+    shop.assert_same_answer("events")
+
+
 def test_damaged_saved_file_is_not_used(open_events):
     shop = open_events()
     move(shop)
@@ -208,7 +245,7 @@ def test_unit_that_is_larger_than_planned_moves_in_batches(open_events):
     "change",
     [
         "DROP INDEX events_at_idx",
-        "CREATE TYPE mood AS ENUM ('calm'); ALTER TABLE events ADD mood mood DEFAULT 'calm'",
+        "CREATE DOMAIN small AS int CHECK (VALUE < 9); ALTER TABLE events ADD size small DEFAULT 1",
         "ALTER TABLE events ADD previous int REFERENCES events",
     ],
 )

@@ -94,14 +94,15 @@ def list_traced_tables(
         text_types.remove("uuid")
     tables = []
     for attributes, *heap_fields in fetch(connection, statement, scope_parameters(datasets, copies)):
+        # Compressed bytes match short IDs by chance, so a saved file is searched as Parquet instead.
+        if any(name == BYTES_COLUMN for name, *_ in attributes or ()):
+            continue
         heap = Heap(*heap_fields)
         subject = subjects.get(heap.name, "")
         derived_copy = copies_by_table.get(heap.name)
         id_columns = subject_names if derived_copy else {subject}
         columns = []
         for name, is_array, type_name, labels in attributes or ():
-            if name == BYTES_COLUMN:  # compressed bytes match short IDs by chance, so the file is searched as Parquet
-                continue
             if type_name == "bytea":
                 columns.append(TracedColumn(name, is_array, True, MatchRule.SUBSTRING))
             elif type_name in text_types or finder.has_any_name(" ".join(labels).encode()):

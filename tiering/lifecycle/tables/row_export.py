@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from typing import IO
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -42,6 +43,7 @@ from tiering.stores.ledger.move_details import DirectExportDetails, LakeFileDeta
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions, saved_files, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, map_errors
+from tiering.stores.postgres.enum_columns import list_enum_columns
 from tiering.stores.postgres.give_way import LockWatcher
 from tiering.stores.postgres.locks import await_holders
 from tiering.stores.postgres.pieces import DividedTable, count_pieces
@@ -146,7 +148,7 @@ class RowExport(SinglePassTransitionEffects):
                 _lock_tables(context, connection)
                 try:
                     with map_errors("commit", str(context.record)):
-                        saved_files.save_file(connection, trash, file)
+                        _save_file(context, connection, trash, file)
                         _delete_rows(context, connection)
                         record_export(context, connection, record, trash, partitions.size_bytes(connection, trash))
                         # The ledger's triggers lock the tables behind the history views. They must run while watched.
@@ -254,6 +256,13 @@ def _lock_tables(context: MoveContext, connection: Connection) -> None:
     execute(connection, "SET LOCAL lock_timeout = %s", (TABLE_LOCK_MS,))
     execute_format(connection, "LOCK TABLE ONLY {} IN ROW EXCLUSIVE MODE", context.dataset.table)
     require_batches_movable(connection, context.dataset)
+
+
+def _save_file(context: MoveContext, connection: Connection, table: str, file: IO[bytes]) -> None:
+    saved_files.save_file(connection, table, file)
+    # The stamp is compared afterwards, so these are the labels that the file has.
+    enums = {name: enum for name, enum, _ in list_enum_columns(connection, context.dataset.table)}
+    saved_files.save_enums(connection, table, {c.field_id: enums[c.name] for c in context.columns() if c.name in enums})
 
 
 def _delete_rows(context: MoveContext, connection: Connection) -> None:

@@ -23,7 +23,7 @@ from tiering.stores.parquet.file import read_parquet_batches
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions, saved_files
-from tiering.stores.postgres.connection import execute_format, identifier
+from tiering.stores.postgres.connection import execute_format, fetch_value, identifier
 
 
 @contextmanager
@@ -45,7 +45,13 @@ def unpack_saved_file(stores: Stores, connection: Connection, table: str) -> Non
         description, _ = read_footer(file)
         assert description is not None, "every move describes its file"
         field_ids = {name: field_id for field_id, name, _ in description.columns}
-        columns = plan_columns([(name, pg_type, False) for _, name, pg_type in description.columns], field_ids)
+        enums = saved_files.read_enums(connection, table)
+        # A column that was dropped before the export has only NULLs, and its type may no longer exist.
+        described = [
+            (name, "text" if field_id in enums or not _has_type(connection, pg_type) else pg_type, False)
+            for field_id, name, pg_type in description.columns
+        ]
+        columns = plan_columns(described, field_ids)
         definitions = [sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns]
         partitions.drop(connection, table)
         execute_format(connection, "CREATE TABLE {} ({})", table, sql.SQL(", ").join(definitions))
@@ -57,4 +63,11 @@ def unpack_saved_file(stores: Stores, connection: Connection, table: str) -> Non
         file.seek(0)
         expected = pghash.fingerprint_batches(read_parquet_batches(file, columns, keeps_plain_text=True), columns, key)
     require_equal_fingerprints(table, expected, pghash.fingerprint(connection, identifier(table), columns, key))
+    for column in columns:
+        if column.field_id in enums:
+            saved_files.restore_enum(connection, table, column.name, enums[column.field_id])
     trash.set_size(connection, "warm", table, partitions.size_bytes(connection, table))
+
+
+def _has_type(connection: Connection, pg_type: str) -> bool:
+    return bool(fetch_value(connection, "SELECT to_regtype(%s)", (pg_type,)))

@@ -7,6 +7,8 @@ recognized by its column `BYTES_COLUMN`. The functions run in the caller's trans
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
 from typing import IO
 
@@ -15,10 +17,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_one, fetch_value, identifier
-from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.partitions import described_columns, regclass
 
 BYTES_COLUMN = "tiering parquet bytes"
 PART_BYTES = 1 << 20
+_LABELS = "tiering labels "
+_VALUES = "tiering values "
 
 _SAVED_FILES = f"""SELECT 'tier_trash.' || relname FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
                    WHERE relnamespace = to_regnamespace('tier_trash') AND relkind = 'r'
@@ -54,6 +58,56 @@ def read_file(connection: Connection, table: str, file: IO[bytes]) -> None:
         file.write(row[1])
     file.flush()
     file.seek(0)
+
+
+@dataclass(frozen=True, slots=True)
+class SavedEnum:
+    """An enum column of a saved file: its labels in the file, and the same labels and the type as they are named now.
+
+    `pg_type` is empty if the type has been dropped.
+    """
+
+    file_labels: list[str]
+    present_labels: list[str]
+    pg_type: str
+
+
+def save_enums(connection: Connection, table: str, enums: Mapping[int, str]) -> None:
+    """Record the labels of a saved file's enum columns, given the enum type of each by field ID.
+
+    The file has the labels as text. They are therefore recorded as values of the enum too, which follow a later
+    renaming, and which keep the type from being dropped unnoticed, as the rows of a table would.
+    """
+    add = """ALTER TABLE {0} ADD {1} text[], ADD {2} {3}[];
+             UPDATE {0} SET {1} = enum_range(NULL::{3})::text[], {2} = enum_range(NULL::{3}) WHERE part = 0"""
+    for field_id, enum in enums.items():
+        labels = sql.Identifier(f"{_LABELS}{field_id}")
+        execute_format(connection, add, table, labels, sql.Identifier(f"{_VALUES}{field_id}"), sql.SQL(enum))
+
+
+def read_enums(connection: Connection, table: str) -> dict[int, SavedEnum]:
+    """Return what `save_enums` has recorded, by field ID."""
+    types = {name: pg_type for name, pg_type, _ in described_columns(connection, table)}
+    select = sql.SQL("SELECT {}, {}::text[] FROM {} WHERE part = 0")
+    enums = {}
+    for field_id in (int(name.removeprefix(_LABELS)) for name in types if name.startswith(_LABELS)):
+        labels = sql.Identifier(f"{_LABELS}{field_id}")
+        pg_type = types.get(f"{_VALUES}{field_id}", "").removesuffix("[]")
+        values = sql.Identifier(f"{_VALUES}{field_id}") if pg_type else labels
+        [(file_labels, present_labels)] = fetch(connection, select.format(labels, values, identifier(table)))
+        enums[field_id] = SavedEnum(file_labels, present_labels, pg_type)
+    return enums
+
+
+def restore_enum(connection: Connection, table: str, column: str, enum: SavedEnum) -> None:
+    """Change a text column that was loaded from a saved file back to its enum type, unless that type is gone."""
+    if enum.pg_type:
+        execute_format(
+            connection,
+            "ALTER TABLE {0} ALTER {1} TYPE {2} USING ({3}::text[]::{2}[])[array_position({4}::text[], {1})]",
+            table, sql.Identifier(column), sql.SQL(enum.pg_type),
+            sql.Literal(enum.present_labels), sql.Literal(enum.file_labels),
+        )  # fmt: skip
 
 
 def list_saved_files(connection: Connection, dataset: str = "") -> list[str]:

@@ -28,10 +28,10 @@ _OBSTACLES = """
     SELECT CASE
         WHEN relhasrules OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 8 <> 0)
             THEN 'a foreign key refers to it, or it has a rule or a DELETE trigger'
-        ELSE (SELECT format('its column %%I has the type %%s, which is not built into PostgreSQL', attname,
+        ELSE (SELECT format('its column %%I has the type %%s, which is neither built in nor an enum', attname,
                             format_type(atttypid, NULL))
               FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
-              WHERE attrelid = c.oid AND attnum > 0 AND typnamespace <> 'pg_catalog'::regnamespace
+              WHERE attrelid = c.oid AND attnum > 0 AND typnamespace <> 'pg_catalog'::regnamespace AND typtype <> 'e'
               ORDER BY attnum LIMIT 1) END
     FROM pg_class c WHERE oid = %s::regclass"""
 
@@ -55,8 +55,8 @@ class RowVersions:
 def find_obstacle(connection: Connection, dataset: Dataset) -> str:
     """Return why the rows of an unpartitioned table cannot be exported in place, or "" if they can.
 
-    Triggers and foreign keys would make the single DELETE take an unknown time. Other than built-in types can be
-    renamed, altered or dropped, after which the saved Parquet file could no longer be loaded into a table.
+    Triggers and foreign keys would make the single DELETE take an unknown time. A domain or a composite type can
+    be altered or dropped, after which the saved Parquet file could no longer be loaded into a table.
     """
     if not catalog.has_index(connection, dataset.table, [dataset.time_column]):
         return f"no B-tree index begins with its column {dataset.time_column}"
@@ -140,5 +140,9 @@ def _movable_rows(dataset: Dataset, unit: Unit) -> sql.Composable:
 
 
 def _stamp(connection: Connection, dataset: Dataset, row_count: int, versions: int) -> str:
+    # Renaming a label of an enum changes no row version, but does change the value that an export would write.
+    labels = """SELECT array_agg(e.xmin::text ORDER BY e.oid)::text
+                FROM pg_attribute JOIN pg_enum e ON enumtypid = atttypid WHERE attrelid = %s::regclass"""
     signature = catalog.schema_signature(connection, [dataset.table])
+    signature += fetch_value(connection, labels, (regclass(dataset.table),)) or ""
     return f"{row_count} {versions} {hashlib.sha256(signature.encode()).hexdigest()[:32]}"
