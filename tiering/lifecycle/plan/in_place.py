@@ -39,7 +39,7 @@ def is_expected_to_fit(row_count: float, size_bytes: float, wal_budget: int | No
     return row_count <= ROWS_MAX and size_bytes * WAL_PER_PLANNED_BYTE <= limit_wal(wal_budget)
 
 
-def estimate_worst_wal(row_count: int, page_bytes: int, value_bytes: int) -> int:
+def estimate_worst_wal(row_count: int, value_bytes: int, page_bytes: int) -> int:
     """Return an upper estimate of the WAL that the commit of an export in place writes.
 
     Besides one record per row, it may log an image of each page. The values count twice: for the images of TOAST pages

@@ -92,8 +92,10 @@ class RowExport(SinglePassTransitionEffects):
                 versions = _read_versions(context, connection)
                 require_unaltered(connection, context.dataset, numbered_columns)
                 require_batches_movable(connection, context.dataset)
-                waiting_rows = _list_waiting_rows(context, connection)
-            _require_within_limits(context, versions, len(waiting_rows))
+                is_oversized = _exceeds_limits(context, connection, versions)
+            if is_oversized:
+                context.advance_and_commit(State.PLANNED, details=DirectExportDetails(is_oversized=True))
+                raise _changed(context, "this time range is too large for one transaction, and must move in batches")
             # This check follows the stamp, so that a value which is written afterwards cancels the move.
             require_supported_values(watched)
         if not versions.row_count:  # the batches cancel a move that has nothing to take
@@ -206,13 +208,16 @@ def _list_waiting_rows(context: MoveContext, connection: Connection) -> list[str
     return in_place.list_waiting_rows(connection, context.dataset, context.unit, limits.WAITING_ROWS_MAX)
 
 
-def _require_within_limits(context: MoveContext, versions: in_place.RowVersions, waiting_count: int) -> None:
-    """Cancel the move if the time range is larger than its plan expected, so that it is planned again in batches."""
-    wal_bytes = limits.estimate_worst_wal(versions.row_count, versions.page_bytes, versions.value_bytes)
-    has_few_rows = versions.row_count <= limits.ROWS_MAX and waiting_count <= limits.WAITING_ROWS_MAX
-    if not has_few_rows or wal_bytes > limits.limit_wal(context.stores.policies.budget.wal_bytes):
-        context.advance_and_commit(State.PLANNED, details=DirectExportDetails(is_oversized=True))
-        raise _changed(context, "this time range is too large for one transaction, and must move in batches")
+def _exceeds_limits(context: MoveContext, connection: Connection, versions: in_place.RowVersions) -> bool:
+    """Return whether the time range is too large for one transaction, although its plan expected it to fit."""
+    if versions.row_count > limits.ROWS_MAX or len(_list_waiting_rows(context, connection)) > limits.WAITING_ROWS_MAX:
+        return True
+    estimate_wal = partial(limits.estimate_worst_wal, versions.row_count, versions.value_bytes)
+    wal_bytes_max = limits.limit_wal(context.stores.policies.budget.wal_bytes)
+    # Old rows are usually adjacent, which saves the scan that counts their pages.
+    if estimate_wal(versions.span_bytes) <= wal_bytes_max:
+        return False
+    return estimate_wal(in_place.measure_pages(connection, context.dataset, context.unit)) > wal_bytes_max
 
 
 def _require_stamp(context: MoveContext, stamp: str) -> None:

@@ -21,6 +21,7 @@ POLL_SECONDS = 0.15
 PATIENCE_MS = 200
 """How long another session may wait for a lock. Shorter waits, as for the locks of every commit, are tolerated."""
 
+_ANY_WAITER = "SELECT FROM pg_locks WHERE NOT granted LIMIT 1"
 # Tiering's other sessions take turns at committing. They count only if they also use the application's table.
 _END_BLOCKERS = """
     WITH waiter AS MATERIALIZED (
@@ -64,7 +65,8 @@ class LockWatcher:
         while not self._is_stopped.wait(POLL_SECONDS):
             try:
                 with self._database.transaction("watch the locks on", self._table) as connection:
-                    if fetch(connection, _END_BLOCKERS, self._arguments):
+                    # Nobody waits as a rule, and this check costs a tenth of the other.
+                    if fetch(connection, _ANY_WAITER) and fetch(connection, _END_BLOCKERS, self._arguments):
                         self.has_given_way = True
             except errors.TieringError as exc:
                 log.debug("the next poll tries again: %s", exc)

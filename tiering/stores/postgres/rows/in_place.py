@@ -42,13 +42,13 @@ class RowVersions:
 
     Attributes:
         stamp: A text that changes if one of the rows, or the table's definition, changes.
-        page_bytes: The size of the table's pages that have any of the rows.
+        span_bytes: The size of the table's pages from the first of the rows to the last.
         value_bytes: The size of the rows' values as stored, including compressed values in the TOAST table.
     """
 
     stamp: str
     row_count: int
-    page_bytes: int
+    span_bytes: int
     value_bytes: int
 
 
@@ -69,13 +69,10 @@ def read_versions(connection: Connection, dataset: Dataset, unit: Unit, rows_max
     sizes: list[sql.Composable] = [sql.SQL("0::bigint")]
     for (name,) in fetch(connection, names, (regclass(dataset.table),)):
         sizes.append(sql.SQL("coalesce(pg_column_size({}), 0)").format(sql.Identifier(name)))
-    # The first four bytes of a `ctid` are its page number.
     statement = sql.SQL(
-        """SELECT count(*) * current_setting('block_size')::int, sum(row_count), sum(versions), sum(size)
-           FROM (SELECT count(*) AS row_count, sum(version) AS versions, sum(size) AS size
-                 FROM (SELECT substr(tidsend(ctid), 1, 4) AS page, {} AS version, {} AS size
-                       FROM ONLY {} WHERE {} LIMIT {}) measured
-                 GROUP BY page) pages"""
+        """SELECT count(*), sum(version), sum(size),
+                  ((max(ctid)::text::point)[0] - (min(ctid)::text::point)[0] + 1) * current_setting('block_size')::int
+           FROM (SELECT ctid, {} AS version, {} AS size FROM ONLY {} WHERE {} LIMIT {}) measured"""
     ).format(
         _VERSION,
         sql.SQL(" + ").join(sizes),
@@ -85,8 +82,19 @@ def read_versions(connection: Connection, dataset: Dataset, unit: Unit, rows_max
     )
     with condition_settings(connection, dataset):
         [totals] = fetch(connection, statement)
-    page_bytes, row_count, versions, value_bytes = (int(total or 0) for total in totals)
-    return RowVersions(_stamp(connection, dataset, row_count, versions), row_count, page_bytes, value_bytes)
+    row_count, versions, value_bytes, span_bytes = (int(total or 0) for total in totals)
+    return RowVersions(_stamp(connection, dataset, row_count, versions), row_count, span_bytes, value_bytes)
+
+
+def measure_pages(connection: Connection, dataset: Dataset, unit: Unit) -> int:
+    """Return the size of the table's pages that have any of the rows that a move of this unit would take."""
+    # The first four bytes of a `ctid` are its page number.
+    statement = sql.SQL(
+        """SELECT count(*) * current_setting('block_size')::int
+           FROM (SELECT DISTINCT substr(tidsend(ctid), 1, 4) FROM ONLY {} WHERE {}) pages"""
+    ).format(identifier(dataset.table), _movable_rows(dataset, unit))
+    with condition_settings(connection, dataset):
+        return int(fetch_value(connection, statement))
 
 
 def list_waiting_rows(connection: Connection, dataset: Dataset, unit: Unit, rows_max: int) -> list[str]:
@@ -122,8 +130,10 @@ def select_rows(
 
 def delete_rows(connection: Connection, dataset: Dataset, unit: Unit) -> str:
     """Delete the rows that a move of this unit takes, and return the stamp of the deleted versions."""
+    # The default `work_mem` would spill the hashes to a temporary file.
     statement = sql.SQL(
-        "WITH deleted AS (DELETE FROM ONLY {} WHERE {} RETURNING {} AS v) SELECT count(*), sum(v) FROM deleted"
+        """SET LOCAL work_mem = '32MB';
+           WITH deleted AS (DELETE FROM ONLY {} WHERE {} RETURNING {} AS v) SELECT count(*), sum(v) FROM deleted"""
     ).format(identifier(dataset.table), _movable_rows(dataset, unit), _VERSION)
     with condition_settings(connection, dataset):
         [(row_count, versions)] = fetch(connection, statement)
