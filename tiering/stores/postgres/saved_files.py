@@ -7,9 +7,11 @@ recognized by its column `BYTES_COLUMN`. The functions run in the caller's trans
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
+from io import BytesIO
 from typing import IO
 
 from psycopg2 import sql
@@ -37,12 +39,21 @@ def save_file(connection: Connection, table: str, file: IO[bytes]) -> None:
                 ALTER TABLE {0} ALTER {1} SET STORAGE EXTERNAL"""
     column = sql.Identifier(BYTES_COLUMN)
     execute_format(connection, create, table, column)
-    insert = sql.SQL("INSERT INTO {} VALUES (%s, %s, %s) RETURNING sha256({}) = sha256").format(
-        identifier(table), column
-    )
+    # As a parameter, the bytes would be sent in hex, which costs the server several times the CPU time.
+    copy = sql.SQL("COPY {} FROM STDIN (FORMAT binary)").format(identifier(table))
     for number, part in enumerate(iter(partial(file.read, PART_BYTES), b"")):
-        if not fetch_value(connection, insert, (number, hashlib.sha256(part).digest(), part)):
-            raise _damage_error("save a file in", table)
+        with connection.cursor() as cursor:
+            cursor.copy_expert(copy, BytesIO(_encode_part(number, part)), size=PART_BYTES)
+    is_intact = sql.SQL("SELECT bool_and(sha256({}) = sha256) FROM {}").format(column, identifier(table))
+    if not fetch_value(connection, is_intact):
+        raise _damage_error("save a file in", table)
+
+
+def _encode_part(number: int, part: bytes) -> bytes:
+    """Return one row of a saved file's table in PostgreSQL's binary COPY format, with the header and the trailer."""
+    values = [struct.pack("!i", number), hashlib.sha256(part).digest(), part]
+    fields = b"".join(struct.pack("!i", len(value)) + value for value in values)
+    return b"PGCOPY\n\xff\r\n\0" + struct.pack("!iih", 0, 0, len(values)) + fields + struct.pack("!h", -1)
 
 
 def read_file(connection: Connection, table: str, file: IO[bytes]) -> None:
