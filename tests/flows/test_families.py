@@ -28,3 +28,21 @@ def test_a_family_is_moved_and_expired(prefect, fresh_settings, tmp_path):
         shop.own("INSERT INTO orders (number, created_at) VALUES ('late', '2025-01-20')")
         assert [move.unit.name for move in expire(dataset="orders", at=NOW, dry_run=True).due] == january
         assert expire(dataset="orders", at=NOW).summary == f"3 units done; expire: {', '.join(january)}"
+
+
+@pytest.mark.slow
+def test_the_flows_leave_waiting_rows_and_reopen_one(prefect, fresh_settings, tmp_path):
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    shop.both("UPDATE orders SET created_at = '2026-06-15' WHERE created_at >= '2025-01-03'")
+    shop.add_key("orders", "move_when: total > 2")
+    with shop.entered():
+        assert hot_to_warm(dataset="orders", at=NOW).count == 3
+        shop.twin("UPDATE orders SET total = 0 WHERE id = 3")
+        columns = "id, number, customer, buyer, total, created_at"
+        shop.own(
+            f"INSERT INTO orders ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM twin.orders WHERE id = 3"
+        )
+        assert hot_to_warm(dataset="orders", at=NOW).count == 0
+    assert shop.own("SELECT id FROM orders WHERE created_at < '2026-01-01' ORDER BY id") == [(1,), (2,), (3,)]
+    shop.both("DELETE FROM notes WHERE item_id = 6; DELETE FROM orders WHERE id = 3")
+    shop.assert_same_answer(*FAMILY)

@@ -19,11 +19,12 @@ from tiering import errors
 from tiering.corrections import plan
 from tiering.corrections.effects import DeletionEffects, TrashedRows
 from tiering.corrections.plan import Span
-from tiering.lifecycle import CorrectionRequest, MoveContext, UnitSelection, kind_of, require_no_hold
+from tiering.lifecycle import CorrectionRequest, MoveContext, UnitSelection, require_no_hold
 from tiering.lifecycle.documents import (
     ConflictFinder,
     DatasetCollection,
     DocumentWarmToCold,
+    commit_corrected_documents,
     find_unchanged_keys,
     hold_lease,
     hot_collection,
@@ -37,7 +38,7 @@ from tiering.lifecycle.documents import (
     without_ids,
     write_document_file,
 )
-from tiering.lifecycle.lake import is_deep_archived, publish_object, require_readable, withdraw_object
+from tiering.lifecycle.lake import is_deep_archived, require_readable
 from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.conflicts import conflict_cause, conflict_hint
@@ -54,7 +55,7 @@ from tiering.stores.bson.text import format_id, parse_id
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
-from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
+from tiering.stores.ledger.superseded import list_superseded, put_superseded
 from tiering.stores.ledger.units import read_units
 from tiering.stores.mongo.versions import exclude_object_ids_after, read_greatest_object_id
 from tiering.stores.opening import Stores
@@ -171,22 +172,7 @@ class DocumentDeletion(DeletionEffects):
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Record the new location and size of the time range. If no documents remain, remove its record instead."""
-        if old_copy.tier is Tier.COLD:
-            kind_of(context.dataset).read_copies.forget(context.stores, connection, context.dataset, context.unit.begin)
-            if context.record.row_count:
-                return publish_object(context, connection, replaces=old_copy)
-            withdraw_object(context, connection, old_copy)
-            clear_superseded(connection, context.unit)
-        warm = warm_collection_of(context)
-        count = warm.count(context.unit)  # of a cold unit, those that changed during its export
-        if count:
-            size = warm.documents.size_bytes(warm.collection, count)
-            context.stores.ledger.put_unit(
-                connection, UnitRecord(context.unit, Tier.WARM, warm.collection, False, count, size)
-            )
-        else:
-            takeover.forget_unit(connection, context.unit)
-        return context.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
+        return commit_corrected_documents(context, connection, old_copy)
 
     def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:
         """Delete the selected warm and hot documents that have not changed, saving them for an undo. Return their

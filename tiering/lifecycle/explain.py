@@ -14,6 +14,7 @@ from tiering.lifecycle import saved_plans
 from tiering.lifecycle.integrity import validation_results
 from tiering.lifecycle.plan.explain import EvaluatedRule, evaluate_rules, governing_pins
 from tiering.lifecycle.plan.past_retention import PastRetention
+from tiering.lifecycle.plan.waiting import summarize_waiting
 from tiering.lifecycle.planning import placement
 from tiering.lifecycle.retention.past_retention import past_retention_of
 from tiering.model import Dataset, Pin, Reason, Tier, Transition, Unit
@@ -46,6 +47,7 @@ class UnitExplanation:
     rows: int
     size_bytes: int
     late_rows: int
+    waiting_rows: int
     location: str
     next: Transition | None
     due_at: datetime | None
@@ -79,7 +81,8 @@ def explain_plans(stores: Stores, datasets: Iterable[Dataset], now: datetime, *,
     notes = {}
     past_retention = []
     for survey in plans.surveyed:
-        if reasons := saved_plans.find_plan_notes(stores, survey.dataset):
+        waiting = summarize_waiting(survey.dataset, survey.residences, survey.plan.reference)
+        if reasons := saved_plans.find_plan_notes(stores, survey.dataset) + waiting:
             notes[survey.dataset.name] = reasons
         if overdue := past_retention_of(stores, survey.dataset, survey.residences, survey.newest, now):
             past_retention.append(overdue)
@@ -95,6 +98,7 @@ def explain_dataset(
     plans = saved_plans.make_plans(stores, [dataset], now)
     (survey,) = plans.surveyed
     notes = saved_plans.find_dataset_notes(stores, dataset)
+    notes += summarize_waiting(dataset, survey.residences, survey.plan.reference)
     notes += tuple(Reason("budget", wait.text) for wait in plans.waits)
     decisions = {}
     if with_placement:
@@ -123,6 +127,7 @@ def explain_dataset(
             rows=residence.row_count,
             size_bytes=residence.size_bytes,
             late_rows=residence.late_count,
+            waiting_rows=residence.waiting_count,
             location=residence.location,
             next=next_transition,
             due_at=move.due_at if move else None,

@@ -96,9 +96,10 @@ class MoveContext:
     def row_count_before(self) -> int | None:
         """Return the row count of the previous time range, which the data quality checks compare with.
 
-        Return None if that range did not pass its checks, or if this move is not from hot to warm.
+        Return None if that range did not pass its checks, or if this move is not from hot to warm. With
+        `move_when`, the counts are not comparable, because any number of rows may be waiting.
         """
-        if self.record.transition is not Transition.HOT_TO_WARM:
+        if self.record.transition is not Transition.HOT_TO_WARM or self.dataset.root.move_when:
             return None
         with self.stores.warm.transaction("count rows before", str(self.unit)) as connection:
             return previous_unit_rows(connection, self.unit)

@@ -521,6 +521,8 @@ class Residence:
         backed_up_at: When the newest backup of the database that stores the rows started.
         is_kept: Whether `tiering untier` has marked the range to stay in the hot tier.
         dropped_table: The dataset's table, or a parent or child table, that no longer exists. Otherwise empty.
+        waiting_count: The number of rows that stay in the hot tier because they do not meet `move_when`. They are not
+            in `row_count` or `late_count`, and are not counted in ranges that are too young to move.
     """
 
     unit: Unit
@@ -542,6 +544,12 @@ class Residence:
     backed_up_at: datetime | None = None
     is_kept: bool = False
     dropped_table: str = ""
+    waiting_count: int = 0
+
+    @property
+    def has_only_waiting_rows(self) -> bool:
+        """Whether the range has never moved, and none of its rows meets `move_when`."""
+        return self.tier is Tier.HOT and self.waiting_count > 0 and not self.row_count
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,6 +64,7 @@ from tiering.monitor.sql_settings import check_sql_settings
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.monitor.subjects import check_subjects
 from tiering.monitor.unfinished import check_unfinished_work
+from tiering.monitor.waiting_rows import check_waiting_rows
 from tiering.policy.lint import LintSeverity
 from tiering.policy.usage import MONGODB, REDIS, keys_by_store
 from tiering.settings import Settings, load_settings, read_policies
@@ -158,6 +159,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from _run_check("policy", partial(check_restores, settings))
         if is_installed:
             yield from _run_check("ledger", partial(check_sql_settings, stores))
+            yield from _run_check("policy", partial(check_waiting_rows, stores, datetime.now(UTC)))
             yield from _run_check("policy", partial(check_backup_traffic, settings, stores))
         yield from check_schedules(stores, settings.policies)
 

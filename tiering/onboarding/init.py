@@ -30,6 +30,7 @@ from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidat
 from tiering.onboarding.plan.document_fields import draft_fields
 from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
 from tiering.onboarding.plan.names import Source, datasets_by_source, name_datasets
+from tiering.onboarding.plan.status import suggest_move_when
 from tiering.onboarding.plan.subjects import suggest_subject
 from tiering.onboarding.plan.time_columns import TimeColumn
 from tiering.onboarding.stores import sampling
@@ -44,9 +45,10 @@ from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, map_errors
 from tiering.stores.postgres.hypertables import chunks as hypertable
+from tiering.stores.postgres.owner_partitions import is_hypertable
 from tiering.stores.postgres.ownership import find_foreign_names
 from tiering.stores.postgres.rows import in_place
-from tiering.stores.postgres.rows.catalog import is_heap
+from tiering.stores.postgres.rows.catalog import is_heap, moves_by_rows
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.rows.links import drop_constraints_hint
 from tiering.stores.postgres.subjects import read_comparison
@@ -229,6 +231,7 @@ class _Inspection:
         candidate.findings += _collection_findings(server, dataset, indexes)
         paths = set[str]().union(*documents, *(index["key"] for index in indexes))
         candidate.findings += suggest_subject(paths, is_collection=True, fields=dataset.fields)
+        candidate.findings += suggest_move_when(paths, is_collection=True)
         candidate.profile = CopyProfile(hot_copies=1, writes_oplog=server.has_transactions)  # to the trash
         with suppress(errors.PermanentError):
             candidate.sizes = size_documents(server, candidate.name, dataset)
@@ -367,6 +370,8 @@ def _table_findings(
         types = {column.pg_type for column in columns}
         id_types = {pg_type: read_comparison(connection, (), "", pg_type)[0] for pg_type in types}
         yield from suggest_subject((c.name for c in columns if id_types[c.pg_type]), is_collection=False)
+        if moves_by_rows(connection, dataset) and not is_hypertable(connection, dataset.table):
+            yield from suggest_move_when((column.name for column in columns), is_collection=False)
     family_tables = {member.table for member in family}
     if parents := sorted({reference.parent for reference in structure.references} - family_tables):
         remedy = "If a referenced row is deleted, `tiering untier` applies the ON DELETE action or withholds the row."

@@ -64,6 +64,12 @@ def _with_inherited_keys(
             f"this key is not allowed in a child dataset, because a child moves by the rules of {root.name}",
             f"Remove the key. A child dataset accepts only {', '.join(CHILD_KEYS)}.",
         )
+    if body.get("append_only") and root.move_when and not root.append_only:
+        raise (at / "append_only").error(
+            f"{root.name} has `move_when`, so its child rows need a key, by which they return if their parent row is "
+            "inserted again",
+            f"Write a `key` instead of `append_only`, or remove `move_when` from {root.name}.",
+        )
     required_keys = ("table",) if body.get("append_only") else ("table", "key")
     for name in (name for name in required_keys if not body.get(name)):
         raise (at / name).error(

@@ -78,7 +78,9 @@ def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[dateti
     for member in select_families(stores.policies, [dataset.name]):
         # Late rows first: a merge in between then shows as another copy.
         residences, _ = survey_dataset(stores, member, is_routine=True)
-        begins.update(residence.unit.begin for residence in residences if residence.late_count or residence.move_state)
+        begins.update(
+            home.unit.begin for home in residences if home.late_count or home.waiting_count or home.move_state
+        )
         changed = list_changed_units(list_stored_units(comparison.side, member), list_stored_units(stores, member))
         begins.update(record.unit.begin for record in changed)
     return begins - {unit.begin for unit in list_expired_units(stores, dataset)}

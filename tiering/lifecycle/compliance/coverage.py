@@ -83,7 +83,7 @@ def _count_held_data(stores: Stores, dataset: Dataset, matches: Sequence[tuple[H
         coverage.note = coverage.note or note
         coverage.trash_count += len([item for item in trash if held.reason_for_copy(item.begin)])
         for residence in residences:
-            has_rows = residence.tier is not Tier.EXPIRED or residence.late_count
+            has_rows = residence.tier is not Tier.EXPIRED or residence.late_count or residence.waiting_count
             if has_rows and held.reason_for(residence.unit):
                 coverage.unit_names.append(residence.unit.name)
-                coverage.row_count += residence.row_count + residence.late_count
+                coverage.row_count += residence.row_count + residence.late_count + residence.waiting_count

@@ -9,6 +9,7 @@ from .collections import without_ids as without_ids
 from .conflicts import ConflictFinder as ConflictFinder
 from .conflicts import document_times as document_times
 from .conflicts import whole_digest as whole_digest
+from .corrected import commit_corrected_documents as commit_corrected_documents
 from .indexes import find_index_problems as find_index_problems
 from .locations import DatasetCollection as DatasetCollection
 from .locations import count_by_unit as count_by_unit

@@ -12,8 +12,8 @@ while the range was being exported.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Set
+from contextlib import closing, contextmanager
 from itertools import chain
 from pathlib import Path
 
@@ -23,11 +23,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents.lake_documents import read_file_batches as read_file_batches
-from tiering.lifecycle.documents.locations import DatasetCollection
+from tiering.lifecycle.documents.locations import DatasetCollection, movable_documents
 from tiering.lifecycle.documents.locations import hot_collection as hot
 from tiering.lifecycle.documents.locations import warm_collection as warm
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
+from tiering.lifecycle.effects import SourceChanged
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.lifecycle.move_context import MoveContext, copy_step_details, verify_copy
@@ -48,6 +49,7 @@ from tiering.stores.ledger.move_details import DocumentDetails, MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.mongo.move_journal import MoveJournal
 from tiering.stores.parquet import file as parquet
+from tiering.stores.pipe import read_ahead
 
 
 def trash_collection(context: MoveContext) -> DatasetCollection:
@@ -65,6 +67,26 @@ def trash_collection(context: MoveContext) -> DatasetCollection:
 def hot_collection_of(context: MoveContext) -> DatasetCollection:
     """Return the application's MongoDB collection (the hot tier) for the dataset that is being moved."""
     return hot(context.stores, context.dataset)
+
+
+def movable_documents_of(context: MoveContext) -> DatasetCollection:
+    """Return the hot collection, limited to the documents that meet the dataset's `move_when` if it has one."""
+    return movable_documents(context.stores, context.dataset)
+
+
+def read_first_copy(context: MoveContext) -> Generator[RawBatch, None, None]:
+    """Read the hot documents for the first move of a time range.
+
+    Raises:
+        SourceChanged: No document meets `move_when` any longer, so the move is cancelled instead of copying nothing.
+    """
+    is_empty = True
+    with closing(read_ahead(movable_documents_of(context).read(context.unit))) as batches:
+        for batch in batches:
+            is_empty = False
+            yield batch
+    if is_empty and context.dataset.move_when:
+        raise SourceChanged("move", str(context.unit), "none of its documents meets `move_when` any longer")
 
 
 def warm_collection_of(context: MoveContext) -> DatasetCollection:
@@ -311,7 +333,8 @@ def prepare_commit(
         record_copied(context, source, present_ids)
         return context
     copied_ids = read_copied_ids(context)
-    if present_ids and copied_ids - present_ids:  # an empty copy would fail its verification
+    # An empty copy would fail its verification, except that `read_first_copy` cancels a move with a condition.
+    if (present_ids or source.condition) and copied_ids - present_ids:
         context = context.with_record(context.advance_and_commit(State.SEALED))
         for step in steps:
             context = context.with_record(step(context))

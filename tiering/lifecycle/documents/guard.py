@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from tiering import errors
 from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair, digest_of
-from tiering.lifecycle.documents.locations import hot_collection
+from tiering.lifecycle.documents.locations import hot_collection, movable_documents
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset
 from tiering.model.conflicts import conflict_cause, conflict_hint
@@ -32,7 +32,7 @@ class ReplacementGuard:
         _require_comparable(context)
         self._context = context
         self._finder = ConflictFinder(context.stores, context.dataset, required=context.unit)
-        hot = hot_collection(context.stores, context.dataset)
+        hot = movable_documents(context.stores, context.dataset)
         # The finder has no records if no unit has moved, or if the policy allows every replacement.
         self._may_conflict = bool(self._finder.records)
         scratch = context.stores.scratch_dir

@@ -25,7 +25,6 @@ from tiering.model.document_location import Side
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.ledger.move_details import DocumentDetails
 from tiering.stores.ledger.records import MoveKind, MoveRecord
-from tiering.stores.pipe import read_ahead
 
 
 def goes_directly_to_lake(context: MoveContext) -> bool:
@@ -51,7 +50,7 @@ class DocumentHotToCold(DocumentWarmToCold):
             # Readers would take these outdated documents for changes to the cold unit.
             remove_copy(context)
         guard = ReplacementGuard(context)
-        with closing(read_ahead(collections.hot_collection_of(context).read(context.unit))) as batches:
+        with closing(collections.read_first_copy(context)) as batches:
             unique_batches = guard.check_batches(collections.deduplicate_batches(batches, context.stores.scratch_dir))
             return write_document_file(context, _trash_warm_versions(context, unique_batches), validator)
 
@@ -59,7 +58,7 @@ class DocumentHotToCold(DocumentWarmToCold):
         """Make the uploaded Parquet file visible to queries. `retire_source` later removes the documents from the hot
         collection.
         """
-        hot = collections.hot_collection_of(context)
+        hot = collections.movable_documents_of(context)
         context = collections.prepare_commit(context, hot, collections.read_file_ids, (self.copy, self.verify))
         size_bytes = context.record.documents.copied_bytes
         with context.commit() as connection:

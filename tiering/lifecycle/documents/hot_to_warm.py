@@ -21,7 +21,7 @@ from tiering.model.document_location import Side
 from tiering.stores.ledger.move_details import DocumentDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.trash import is_in_trash
-from tiering.stores.pipe import map_in_background, read_ahead
+from tiering.stores.pipe import map_in_background
 
 RECOPIES_MAX = 3
 """How often a copy is repeated because documents changed their time and left the range, before the move fails."""
@@ -82,7 +82,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         warm = collections.warm_collection_of(context)
         context = collections.prepare_commit(
             context,
-            collections.hot_collection_of(context),
+            collections.movable_documents_of(context),
             lambda context: warm.read_ids(context.unit),
             (self.copy, self.verify),
         )
@@ -100,9 +100,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
 
 
 def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    source = collections.hot_collection_of(context)
     target = collections.warm_collection_of(context)
-    unit = context.unit
     if context.record.target or has_undone_copy(context):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         remove_copy(context)
@@ -112,7 +110,7 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
     tally = collections.DocumentTally()
     state = State.SEALED if validator else State.COPIED
     # The tally counts what was written, because `write_documents` can omit documents of a batch.
-    with closing(read_ahead(source.read(unit))) as batches:
+    with closing(collections.read_first_copy(context)) as batches:
         unique_batches = guard.check_batches(collections.deduplicate_batches(batches, context.stores.scratch_dir))
         checked_batches = validator.validate_batches(unique_batches) if validator else unique_batches
         for batch in map_in_background(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from pathlib import Path
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from tiering.lifecycle.plan.row_estimates import hot_cutoff, spread_evenly
 from tiering.model import Dataset, Residence, Tier, TimeFormat, Unit
-from tiering.model.document_time import TimeField, time_field
+from tiering.model.document_time import Filter, TimeField, time_field
 from tiering.policy.spans import LATEST, unit_bounds
 from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.superseded import list_superseded
@@ -40,15 +40,21 @@ DUE_COUNTED_MAX = 200_000
 class DatasetCollection:
     """A MongoDB collection together with its time field, with methods to read and count the documents of a time
     range.
+
+    If there is a `condition`, the methods for a time range cover only the documents that match this filter.
     """
 
     documents: MongoDatabase
     collection: str
     time_field: TimeField
     scratch_dir: Path | None = None
+    condition: Filter | None = field(default=None, compare=False)
 
     def read(self, unit: Unit) -> Iterator[RawBatch]:
         """Read the documents of one time range, in batches of raw BSON."""
+        if self.condition:
+            # Unsorted, because MongoDB may prefer an index on the condition, and would then sort in memory.
+            return self.documents.read_matching(self.collection, self._filter(unit))
         return self.documents.read(self.collection, self.time_field, unit.begin, unit.end)
 
     def read_parallel(self, unit: Unit) -> Iterator[RawBatch]:
@@ -65,12 +71,22 @@ class DatasetCollection:
 
     def count(self, unit: Unit) -> int:
         """Count the documents in one time range."""
+        if self.condition:
+            return self.documents.count_matching(self.collection, self._filter(unit))
         return self.documents.count(self.collection, self.time_field, unit.begin, unit.end)
 
     def read_ids(self, unit: Unit) -> KeySet:
         """Read the `_id`s of the documents in one time range."""
+        if self.condition:
+            from tiering.stores.bson.batches import document_keys  # imports NumPy
+
+            batches = self.documents.read_matching(self.collection, self._filter(unit), fields=["_id"])
+            return KeySet(self.scratch_dir, chain.from_iterable(map(document_keys, batches)))
         halves = (self.documents.read_ids(self.collection, self.time_field, *half) for half in _split_range(unit))
         return KeySet(self.scratch_dir, chain.from_iterable(read_ahead(*halves)))
+
+    def _filter(self, unit: Unit) -> Filter:
+        return {"$and": [self.time_field.filter(unit.begin, unit.end), self.condition]}
 
 
 def _split_range(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime, datetime]]:
@@ -81,6 +97,19 @@ def _split_range(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime,
 def hot_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:
     """Return the collection that applications write to."""
     return DatasetCollection(stores.hot_documents, dataset.hot_collection, time_field(dataset), stores.scratch_dir)
+
+
+def movable_documents(stores: Stores, dataset: Dataset) -> DatasetCollection:
+    """Return the hot collection, limited to the documents that meet the dataset's `move_when` if it has one."""
+    from tiering.stores.mongo.move_when import may_move_filter  # imports MongoDB's driver
+
+    return replace(hot_collection(stores, dataset), condition=may_move_filter(dataset) if dataset.move_when else None)
+
+
+def waiting_documents(stores: Stores, dataset: Dataset) -> DatasetCollection:
+    """Return the hot collection of a dataset with `move_when`, limited to the documents that do not meet it."""
+    movable = movable_documents(stores, dataset)
+    return replace(movable, condition={"$nor": [movable.condition]})
 
 
 def warm_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:

@@ -40,7 +40,7 @@ class DocumentMerge(CheckedTransitionEffects):
         This happens before the copy, because a merge overwrites documents that queries can already see.
         """
         validator = DocumentValidator(context)
-        sources = [collections.hot_collection_of(context)]
+        sources = [collections.movable_documents_of(context)]
         unit = context.stores.ledger.unit(context.dataset.name, context.unit.begin)
         if unit is not None and unit.tier is Tier.COLD:
             sources.append(collections.warm_collection_of(context))
@@ -65,7 +65,7 @@ class DocumentMerge(CheckedTransitionEffects):
             )
 
         guard = ReplacementGuard(context)
-        source = collections.hot_collection_of(context)
+        source = collections.movable_documents_of(context)
         target = collections.warm_collection_of(context)
         context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
         # Readers use a warm unit's range during the merge, so each batch is journaled before it is written.
@@ -94,7 +94,7 @@ class DocumentMerge(CheckedTransitionEffects):
         """Record the merged copy as the valid copy of the time range, so that queries use it."""
         old_copy = context.unit_record()
         record = context.record
-        hot = collections.hot_collection_of(context)
+        hot = collections.movable_documents_of(context)
         warm = collections.warm_collection_of(context)
         sides = {Side.HOT: hot, Side.WARM: warm} if old_copy.tier is Tier.COLD else {Side.HOT: hot}
         sizes = {
@@ -131,7 +131,7 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
     is removed from the warm one, or it would reappear when the hot version is removed.
     """
     seen_ids = KeySet(context.stores.scratch_dir)
-    hot = collections.hot_collection_of(context)
+    hot = collections.movable_documents_of(context)
     warm = collections.warm_collection_of(context)
     for batch in guard.check_batches(hot.read(context.unit)):
         collections.record_copied(context, hot, document_keys(batch))

@@ -7,10 +7,8 @@ from .deep_archive import require_selection as require_selection
 from .lake_file import ensure_table as ensure_table
 from .lake_file import lake_key as lake_key
 from .lake_file import open_lake_file as open_lake_file
-from .lake_file import publish_object as publish_object
 from .lake_file import swap_cold as swap_cold
 from .lake_file import warm_relation as warm_relation
-from .lake_file import withdraw_object as withdraw_object
 from .lake_file import write_lake_file as write_lake_file
 from .readable import UNREADABLE_CLASS as UNREADABLE_CLASS
 from .readable import is_deep_archived as is_deep_archived

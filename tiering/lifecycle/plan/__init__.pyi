@@ -71,3 +71,4 @@ from .undo import has_updated_rows as has_updated_rows
 from .verdicts import TimeRange as TimeRange
 from .verdicts import Verdict as Verdict
 from .verdicts import require_zone as require_zone
+from .waiting import count_waiting_past_retention as count_waiting_past_retention

@@ -104,7 +104,7 @@ def _next_move(residence: Residence) -> Move | None:
         )
     if residence.move_state in RESUMABLE_STATES and residence.move_transition is not None:
         return Move(residence.unit, residence.move_transition, residence.row_count, residence.size_bytes)
-    if residence.tier is Tier.HOT:
+    if residence.tier is Tier.HOT and not residence.has_only_waiting_rows:
         return Move(residence.unit, Transition.HOT_TO_WARM, residence.row_count, residence.size_bytes)
     if residence.late_count:
         unit = replace(residence.unit, generation=residence.unit.generation + 1)

@@ -100,4 +100,6 @@ def _rule_verdict(
         return "waits"
     if step is Transition.EXPIRE and residence.hold:
         return "held"
+    if residence.has_only_waiting_rows:
+        return "waits"
     return "due" if step is next_step else "later"

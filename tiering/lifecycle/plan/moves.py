@@ -17,6 +17,7 @@ from enum import Enum
 from tiering.errors import VerificationError
 from tiering.lifecycle.plan.placement import NO_PINS, SHIFTABLE_TRANSITIONS, ActivePins, pin_reason, shift_policy
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
+from tiering.lifecycle.plan.waiting import describe_waiting
 from tiering.model import (
     Dataset,
     Move,
@@ -218,7 +219,7 @@ def _decide_unit(
 
     step = _next_transition(case)
     if step is None:
-        return _stay_reasons(case)
+        return _with_waiting_rows(case, _stay_reasons(case))
     is_passing = case.policy.skips_warm and residence.tier is Tier.WARM and case.is_due(case.policy.warm_to_cold)
     if is_passing and step not in transitions and Transition.WARM_TO_COLD in transitions:
         # The export goes ahead of the merge, or a steady flow of late rows would keep the unit out of the lake.
@@ -341,7 +342,7 @@ def _next_transition(case: _UnitCase) -> Transition | None:
         return Transition.ARCHIVE if case.is_due(_class_age(case)) else None
     if residence.tier is Tier.HOT:
         # Even past its retention: only a sealed, counted copy may expire, so a hot unit moves to warm first.
-        return Transition.HOT_TO_WARM if case.is_due(policy.hot_age) else None
+        return Transition.HOT_TO_WARM if case.is_due(policy.hot_age) and not residence.has_only_waiting_rows else None
     if residence.tier is Tier.EXPIRED:
         # Rows that arrive after their unit expired are expired too, unless its retention has been extended since. Then
         # they start the unit again, but not while an undo could still bring back its other rows from the trash.
@@ -439,6 +440,15 @@ def _stay_reasons(case: _UnitCase) -> tuple[Reason, ...]:
         text = f"the policy of {case.dataset.policy.name} has no later stage for a {residence.tier} unit"
         reasons.append(Reason(code, text))
     return (*reasons, *_additional_reasons(case))
+
+
+def _with_waiting_rows(case: _UnitCase, reasons: tuple[Reason, ...]) -> tuple[Reason, ...]:
+    """Add the rows that wait for `move_when` to the reasons why a time range does not move."""
+    residence = case.home
+    if residence.tier is Tier.HOT:
+        is_held_back = residence.has_only_waiting_rows and case.is_due(case.policy.hot_age)
+        return (describe_waiting(residence.waiting_count),) if is_held_back else reasons
+    return (*reasons, describe_waiting(residence.waiting_count)) if residence.waiting_count else reasons
 
 
 def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:

@@ -57,7 +57,9 @@ def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> H
         else:
             counts = _count_waiting_rows(stores, connection, dataset, parts, is_by_rows, is_routine)
         counts = recount_compressed_units(connection, dataset, counts) if is_by_rows else counts
-        waiting_counts = without_tied_rows(stores, connection, dataset, counts) if is_by_rows else list(counts.items())
+        waiting_counts = list(counts.items())
+        if is_by_rows and not dataset.move_when:  # otherwise waiting_survey.py discounts the tied rows
+            waiting_counts = without_tied_rows(stores, connection, dataset, counts)
         if estimate:
             newest = estimate.newest
         else:

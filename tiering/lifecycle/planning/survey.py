@@ -26,6 +26,7 @@ from tiering.lifecycle.planning.row_survey import (
     count_undated_rows,
 )
 from tiering.lifecycle.planning.table_search import confirm_time_reached, read_estimate
+from tiering.lifecycle.planning.waiting_survey import WaitingCounts, divide_documents, divide_table_rows
 from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_relative, is_dropped
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
@@ -81,7 +82,7 @@ def survey_dataset(
 def list_remaining_units(stores: Stores, dataset: Dataset) -> list[Residence]:
     """List the time ranges of a dataset that still have rows in any tier, leaving out expired ones."""
     residences, _ = survey_dataset(stores, dataset)
-    return [residence for residence in residences if residence.tier is not Tier.EXPIRED or residence.late_count]
+    return [home for home in residences if home.tier is not Tier.EXPIRED or home.late_count or home.waiting_count]
 
 
 def surveyor_of(stores: Stores, dataset: Dataset) -> DatasetSurveyor:
@@ -124,7 +125,8 @@ class _TableSurveyor(DatasetSurveyor):
     def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
         require_definition(self.stores, self.dataset)
         hot_survey = survey_hot_table(self.stores, self.dataset, is_routine=is_routine)
-        residences, newest = _join_ledger(self.stores, self.dataset, hot_survey, finds_doubled=True)
+        hot_survey, waiting = divide_table_rows(self.stores, self.dataset, hot_survey)
+        residences, newest = _join_ledger(self.stores, self.dataset, hot_survey, waiting, finds_doubled=True)
         if dropped := find_dropped_relative(self.stores, self.dataset):
             return [replace(residence, dropped_table=dropped.hot_table) for residence in residences], None
         return residences, newest
@@ -168,7 +170,7 @@ class _DocumentSurveyor(DatasetSurveyor):
     def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
         require_definition(self.stores, self.dataset)
         hot_survey = locations.survey_hot(self.stores, self.dataset, is_routine=is_routine)
-        return _join_ledger(self.stores, self.dataset, hot_survey)
+        return _join_ledger(self.stores, self.dataset, *divide_documents(self.stores, self.dataset, hot_survey))
 
     def explain_undated(self) -> tuple[Reason, ...]:
         hot = locations.hot_collection(self.stores, self.dataset)
@@ -182,14 +184,14 @@ class _DocumentSurveyor(DatasetSurveyor):
 
 
 def _join_ledger(
-    stores: Stores, dataset: Dataset, hot_survey: HotSurvey, *, finds_doubled: bool = False
+    stores: Stores, dataset: Dataset, hot_survey: HotSurvey, waiting: WaitingCounts, *, finds_doubled: bool = False
 ) -> tuple[list[Residence], datetime | None]:
     """Combine the time ranges found in the hot tier with the recorded moved ranges, unfinished moves and legal holds.
 
     With `finds_doubled`, hot ranges that overlap another range are flagged.
     """
-    hot, waiting_counts, newest = hot_survey
-    late = {unit.begin: count for unit, count in waiting_counts}
+    hot, late_counts, newest = hot_survey
+    late = {unit.begin: count for unit, count in late_counts}
     open_moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
     holds = read_holds(stores, dataset)
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
@@ -204,7 +206,7 @@ def _join_ledger(
         records = [r if r.location else replace(r, location=trash_locations.get(r.unit.begin, "")) for r in records]
     # Rows that arrive before their unit's partition exists are in the late partition, but are still hot.
     location = f"hot.{dataset.name}_late"
-    by_begin = {unit.begin: Residence(unit, Tier.HOT, location, row_count=count) for unit, count in waiting_counts}
+    by_begin = {unit.begin: Residence(unit, Tier.HOT, location, row_count=count) for unit, count in late_counts}
     by_begin |= {r.unit.begin: r for r in hot} | {
         record.unit.begin: _residence_from_record(record) for record in records
     }
@@ -217,6 +219,7 @@ def _join_ledger(
         move = open_moves.get(begin)
         facts: dict[str, Any] = {
             "late_count": 0 if residence.tier is Tier.HOT else late.get(begin, 0),
+            "waiting_count": waiting.get(begin, 0),
             "move_state": move.state if move else None,
             "move_transition": move.transition if move else None,
             "quarantine": move.problem if move and move.state is State.QUARANTINED else "",

@@ -127,7 +127,7 @@ class DocumentExpiry(UnitExpiry):
 
         if context.unit_record().tier is not Tier.EXPIRED:
             return super().copy(context)
-        source = collections.hot_collection_of(context)
+        source = collections.movable_documents_of(context)
         trash = collections.trash_collection(context)
         tally = collections.DocumentTally()
         for batch in tally.tally_batches(source.read(context.unit), context.stores.scratch_dir):

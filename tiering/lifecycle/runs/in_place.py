@@ -50,7 +50,7 @@ def prepare_dataset(
 
     A collection is checked for `_id` conflicts once a day, or now with `checks_conflicts`. A large table without a
     B-tree index on its time column is scanned for old rows occasionally (see planning/table_search.py), or now with
-    `forces_search`.
+    `forces_search`. With `move_when`, the moved versions of rows that wait are removed (see reopen/).
     """
     dataset = lifecycle.require_dataset(stores, name)
     try:
@@ -65,7 +65,13 @@ def prepare_dataset(
             estimate = table_search.read_estimate(stores, connection, dataset)
         if estimate:
             table_search.search_if_due(stores, estimate, read_grid(stores, dataset), now, is_forced=forces_search)
-    return lifecycle.check_conflicts(stores, dataset, now, owner, is_forced=checks_conflicts)
+    warnings = [lifecycle.check_conflicts(stores, dataset, now, owner, is_forced=checks_conflicts)]
+    root = lifecycle.require_dataset(stores, dataset.root.name)
+    if root.move_when and name == root.family[-1].name:  # the whole family is prepared by now
+        from tiering.lifecycle.reopen.api import remove_reopened_versions  # imports Arrow
+
+        warnings += remove_reopened_versions(stores, root, now, owner)
+    return " ".join(filter(None, warnings))
 
 
 def _install_and_resume(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> None:

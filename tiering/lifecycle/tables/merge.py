@@ -128,7 +128,7 @@ class TableMerge(CheckedTransitionEffects):
             if context.stores.is_one_database:
                 hot_to_warm.trash_sealed_table(connection, context.dataset.name, context.record.source, trash)
             elif context.record.merge.late_table:
-                _retire_table(context, connection, context.record.merge.late_table, "late")
+                retire_table(context, connection, context.record.merge.late_table, "late")
             context.record_trash(connection, "hot", trash, context.record.bytes_before)
             record = _swap_unit_copy(context, connection, old_copy, stage)
             context.audit(connection, "merge", rows=context.record.row_count, tier=str(old_copy.tier))
@@ -208,7 +208,8 @@ def swap_warm(
     return record
 
 
-def _retire_table(context: MoveContext, connection: Connection, table: str, kind: str) -> None:
+def retire_table(context: MoveContext, connection: Connection, table: str, kind: str) -> None:
+    """Hand a table in the warm database to the cleanup job, if it exists. `kind` is the suffix of its new name."""
     if partitions.relation_exists(connection, table):
         trash = partitions.trash_table(context.unit, context.record.move_id, kind)
         partitions.rename_table(connection, table, trash)

@@ -153,7 +153,8 @@ def _was_in_place(progress: DatasetProgress, residence: Residence, transition: T
     if residence.tier is Tier.HOT:
         # Nothing records when rows arrived. Those older than all that has moved may have been loaded since the runs,
         # and those of a child arrive when its parent moves.
-        follows_moved_unit = progress.residences[0].tier is not Tier.HOT
+        # With `move_when`, the rows may have qualified since the runs.
+        follows_moved_unit = progress.residences[0].tier is not Tier.HOT and not progress.dataset.move_when
         return not progress.dataset.parent and (recent.have_failed or follows_moved_unit)
     steps = list(_TIER_CHANGES)
     if transition in (Transition.COMPRESS, Transition.ARCHIVE):

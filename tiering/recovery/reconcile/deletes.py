@@ -45,6 +45,9 @@ def repeat_revived_deletes(run: ReconcileRun) -> None:
 
 def describe_revived_delete(number: int, name: str = "delete") -> str:
     """Return the report text for a delete, update or conversion that was lost when an older copy was restored."""
+    if name == "reopen":
+        hint = "delete them again if the application has deleted them since"
+        return f"has the moved versions of reopened rows again, because that copy is older; {hint}"
     if name != "delete":
         hint = "correct the rows of this time range"
         return f"has values from before {name} {number} again, because that copy is older; {hint}"

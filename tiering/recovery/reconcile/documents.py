@@ -26,6 +26,7 @@ from tiering.lifecycle.documents import (
     differing_documents,
     hot_collection,
     is_trash_collection,
+    open_trash,
     read_file_batches,
     trash_location,
     warm_collection,
@@ -39,13 +40,13 @@ from tiering.model.document_time import time_field
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_bounds
 from tiering.recovery.plan.reconcile import LakeObject
-from tiering.recovery.reconcile import missing, untiered
+from tiering.recovery.reconcile import missing, reopened, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.read_copies import list_copies
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
 from tiering.stores.ledger.trash import forget_trash
 from tiering.stores.mongo.move_journal import forget_entries
@@ -114,6 +115,7 @@ class DocumentReconcileRun(ReconcileRun):
                 unit_repair.repair(has_objects=begin in unsettled)
                 in_warm[begin] = unit_repair.in_warm
 
+        reopened.restore_removed_versions(self, partial(_insert_removed_versions, self))
         cold_rows = 0
         for record in self.units.values():
             if record.tier is Tier.COLD and not objects.is_missing(record):
@@ -144,6 +146,20 @@ def recover_from_trash(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -
     repair = _UnitRepair(run, objects, unit.begin, _list_trash(run).get(unit.begin, []), in_warm=0)
     repair.recover_documents(None, has_lost_copy=True)
     return repair.in_warm
+
+
+def _insert_removed_versions(run: ReconcileRun, item: TrashRecord) -> bool:
+    """Copy the removed versions of reopened documents to the hot collection, unless a tier has their `_id`."""
+    place = open_trash(run.stores, run.dataset, item) if item.store == "documents" else None
+    if place is None:
+        return False
+    hot = hot_collection(run.stores, run.dataset)
+    finder = ConflictFinder(run.stores, replace(run.dataset, late="complete"))  # with `replace`, it would not search
+    for batch in place.documents.read_matching(place.collection, {}):
+        moved_keys = set[bytes]().union(*finder.find_moved(document_keys(batch)))
+        if len(missing_documents := without_ids(batch, moved_keys)):
+            hot.documents.insert_missing(hot.collection, missing_documents)
+    return True
 
 
 def _ever_trashed(run: ReconcileRun) -> list[tuple[str, DocumentLocation]]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
+from functools import partial
 from typing import IO
 
 from psycopg2.extensions import connection as Connection
@@ -29,7 +30,7 @@ from tiering.model import Column, Dataset, LakeColumn, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_bounds
 from tiering.recovery.plan.reconcile import LakeObject, find_renumbered_column, parse_hot_trash
-from tiering.recovery.reconcile import files, missing, untiered
+from tiering.recovery.reconcile import files, missing, reopened, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import LOCK_WAIT_MS, RETURNED_ROWS_ACTION, ReconcileRun
 from tiering.recovery.stores.postgres import count_rows, trash_tables
@@ -113,6 +114,7 @@ class TableReconcileRun(ReconcileRun):
         # The latest table comes first, and keys that are already there are skipped, so a row's newest version wins.
         for _, unit, table in retired:
             _restore_retired_rows(self, unit, table, is_needed=table in needed_tables)
+        reopened.restore_removed_versions(self, partial(reopened.insert_missing_rows, self))
         _keep_delete_trash(self)
         missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
 

@@ -243,6 +243,15 @@ class CorrectionDetails(DetailsRecord):
     restored_count: int = 0
 
 
+class ReopenDetails(DetailsRecord):
+    """Describes the removal of the moved versions of rows that were inserted again and wait for `move_when`."""
+
+    reopened_count: int = 0
+    """The number of such rows. A correction is recognized as such a removal by storing this key."""
+    hot_mark_number: int = 0
+    """The counter that was written to the hot database when it had the rows. A lower value there reveals a restore."""
+
+
 class UpdateDetails(DetailsRecord):
     """What `tiering update` saves about one time range, in addition to the `CorrectionDetails`."""
 

@@ -51,6 +51,7 @@ class MoveKind(Enum):
     DELETE = auto()
     UPDATE = auto()
     CONVERT = auto()
+    REOPEN = auto()
 
 
 Record = TypeVar("Record", bound=DetailsRecord)
@@ -96,6 +97,7 @@ class MoveRecord:
     expiry = _DetailsView(move_details.ExpiryDetails)
     correction = _DetailsView(move_details.CorrectionDetails)
     update = _DetailsView(move_details.UpdateDetails)
+    reopen = _DetailsView(move_details.ReopenDetails)
     untier = _DetailsView(move_details.UntierDetails)
 
     def __str__(self) -> str:
@@ -110,6 +112,8 @@ class MoveRecord:
             return MoveKind.HOT_TO_COLD
         if self.is_correction and self.update.updated_field_ids:
             return MoveKind.UPDATE
+        if self.is_correction and self.reopen.reopened_count:
+            return MoveKind.REOPEN
         if self.is_correction and "selected_count" not in self.correction.model_fields_set:
             return MoveKind.CONVERT
         return MoveKind[self.transition.name]

@@ -350,8 +350,12 @@ class MongoDatabase:
 
     def count(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
         """Count the documents whose time is at or after `begin` and before `end`."""
+        return self.count_matching(collection, time_field.filter(begin, end))
+
+    def count_matching(self, collection: str, query: _Document) -> int:
+        """Count the documents that match a filter."""
         with map_errors("count", collection):
-            return self.collection(collection).count_documents(time_field.filter(begin, end))
+            return self.collection(collection).count_documents(query)
 
     def estimated_count(self, collection: str) -> int:
         """Return the number of documents according to the collection's metadata, without a scan."""

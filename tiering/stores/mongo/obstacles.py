@@ -16,6 +16,7 @@ from tiering.policy.spans import is_never_longer
 from tiering.stores.mongo import indexes
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.move_when import find_filter_obstacles
 from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 
 VALIDATED_MAX = 2000
@@ -33,6 +34,7 @@ def find_obstacles(server: MongoDatabase, dataset: Dataset, *, is_installed: boo
     if obstacles := list(find_type_obstacles(server, dataset.hot_collection, options)):
         return obstacles
     obstacles += _index_obstacles(server, dataset)
+    obstacles += find_filter_obstacles(server, dataset)
     obstacles += _sharding_obstacles(server, dataset.hot_collection, is_installed)
     if dataset.collection and server.has_transactions:  # a standalone server has no change streams
         obstacles.append(_change_stream_obstacle(server, dataset.collection, options, is_installed))

@@ -20,7 +20,7 @@ from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog
 
-SMALL_BYTES_MAX = 8 << 20
+SMALL_BYTES_MAX = catalog.SMALL_BYTES_MAX
 SMALL_PAGES_MAX = SMALL_BYTES_MAX // 8192
 """The size, 8 MB, up to which a table is read in full instead of estimated."""
 

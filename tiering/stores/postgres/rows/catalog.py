@@ -16,6 +16,9 @@ from tiering.stores.postgres.catalog_cache import fetch_catalog
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.partitions import regclass
 
+SMALL_BYTES_MAX = 8 << 20
+"""The size of a table that every run can afford to read in full."""
+
 TREE = """WITH RECURSIVE tree (id) AS (SELECT to_regclass(%(table)s)::oid
                                        UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id)"""
 """An SQL WITH clause that defines `tree`: the OIDs of a table and of all its partitions or chunks."""

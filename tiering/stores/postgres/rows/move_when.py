@@ -15,10 +15,10 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
 from tiering.policy.obstacles import Obstacle
-from tiering.stores.postgres import owner_partitions, partitions, time_survey
+from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import execute, fetch_value, identifier
 from tiering.stores.postgres.partitions import quote_name, regclass
-from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.rows import catalog
 from tiering.stores.postgres.time_settings import SET_DATABASE_TIMES, database_times
 
 CONDITION_ERRORS = (psycopg2.ProgrammingError, psycopg2.DataError, psycopg2.NotSupportedError, psycopg2.InternalError)
@@ -72,13 +72,13 @@ def find_condition_obstacles(connection: Connection, dataset: Dataset) -> list[O
     table = dataset.table
     if not dataset.move_when or not partitions.relation_exists(connection, table):
         return []
-    if not moves_by_rows(connection, dataset) or owner_partitions.is_hypertable(connection, table):
+    if not catalog.moves_by_rows(connection, dataset) or owner_partitions.is_hypertable(connection, table):
         cause = f"{table} moves whole partitions or chunks, so `move_when` cannot keep single rows in it"
         return [Obstacle(cause, f"Remove `move_when` from the dataset {dataset.name} in the policy file.")]
     if obstacle := _check_condition(connection, dataset):
         return [obstacle]
-    large_table = time_survey.find_large_table(connection, table, dataset)
-    if large_table and not large_table.has_btree:
+    is_large = catalog.count_pages(connection, table) > catalog.SMALL_BYTES_MAX // 8192
+    if is_large and not catalog.has_index(connection, table, [dataset.time_column]):
         cause = (
             f"no B-tree index of {table} begins with {dataset.time_column}, so every run would scan the table for "
             "rows that meet `move_when`"
