@@ -58,7 +58,8 @@ def draw_history(seed, length):
     operations = [*operations[: max(0, length - len(ENDING))], *ENDING]
     table = "" if draw.world == "regions" else ("", "/ordinary", "/partitioned")[seed % 3]
     views = "+views" if draw.world != "two-databases" and seed % 4 != 3 else ""
-    return History(draw.world + table + views, draw_flows(operations, seed))
+    when = "+when" if seed % 5 in (1, 2) else ""
+    return History(draw.world + table + views + when, draw_flows(operations, seed))
 
 
 class _Draw:

@@ -23,6 +23,9 @@ DUE_AFTER_DAYS = {"hot-to-warm": 1, "merge": 0, "compress": 2, "warm-to-cold": 4
 RESTORE_WINDOW_DAYS = 3
 """The policy: for this long, a restore of PostgreSQL finds the lake as it was."""
 
+WAITING_DIGITS = "258"
+"""The policy: in a dataset with `move_when`, a row waits if its value ends in one of these."""
+
 MIRROR = "mirror"
 """The store of the copies in the other region's lake. They may be used, but that region may be unreachable."""
 
@@ -94,6 +97,7 @@ class Model:
         lost_units: (dataset, day) of the units that reconcile reported lost. Queries over them may fail.
         journaled: the values that a killed writer has acknowledged.
         overtaken: the rows that were written or deleted since then.
+        conditional_datasets: those that have `move_when`.
         may_hold_back: rows have moved since then, so that a replay may be unable to tell whether they changed.
     """
 
@@ -117,6 +121,7 @@ class Model:
     journaled: dict[Key, int] = field(default_factory=dict)
     overtaken: set[Key] = field(default_factory=set)
     may_hold_back: bool = False
+    conditional_datasets: tuple[str, ...] = ()
 
     @property
     def is_healthy(self):
@@ -140,6 +145,9 @@ class Model:
 
     def is_due(self, dataset, day):
         return self.is_past_retention(day) and not self.is_held(dataset, day)
+
+    def waits(self, key, value):
+        return key.dataset in self.conditional_datasets and str(value)[-1] in WAITING_DIGITS
 
     def rows_of(self, dataset, day):
         return [key for key in self.allowed if (key.dataset, key.day) == (dataset, day)]
@@ -185,7 +193,8 @@ class Model:
 
     def may_expire(self, dataset):
         for key in self.allowed:
-            if key.dataset == dataset and self.is_due(dataset, key.day):
+            is_waiting = all(self.waits(key, value) for value in self.allowed[key])
+            if key.dataset == dataset and self.is_due(dataset, key.day) and not is_waiting:
                 self.allowed[key] |= {ABSENT}
 
     def expired(self, dataset, day, hot):

@@ -54,7 +54,7 @@ def run_history(history, stack, prefect, report=lambda line: None):
 @contextmanager
 def open_world(kind, stack, prefect):
     with tempfile.TemporaryDirectory(prefix="tiering-history-") as name:
-        kind, _, views = kind.partition("+")
+        kind, *options = kind.split("+")
         directory = Path(name)
         (kind, _, table) = kind.partition("/")
         world = (
@@ -62,7 +62,8 @@ def open_world(kind, stack, prefect):
             if kind == "regions"
             else SharedServerEnvironment(directory, stack, kind == "one-database")
         )
-        world.owners_table, world.has_views = table, bool(views)
+        world.owners_table, world.has_views = table, "views" in options
+        world.has_move_when = "when" in options
         world.prefect = prefect
         with closing(world):
             world.open()
@@ -74,7 +75,7 @@ class Simulator(ClientOperations):
 
     def __init__(self, world, report):
         self.world = world
-        self.model = Model()
+        self.model = Model(conditional_datasets=world.conditional_datasets)
         self.counts = Counter()
         self._report = report
         self._kill_at = None
@@ -122,6 +123,14 @@ class Simulator(ClientOperations):
             if transition == "expire" and receipt["state"] == "COMMITTED":
                 hot = {copy.key for copy in find_copies(self.world) if copy.tier == "hot"}
                 self.model.expired(dataset, day_of(receipt["unit"]["begin"]), hot)
+        if dataset in self.model.conditional_datasets:
+            self._check_waiting_rows()
+
+    def _check_waiting_rows(self):
+        waiting = [copy for copy in find_copies(self.world) if self.model.waits(copy.key, copy.value)]
+        moved = [copy for copy in waiting if copy.tier in ("warm", "cold")]
+        require(not moved, "a waiting row has moved", moved)
+        self.counts["waiting rows checked"] += len(waiting)
 
     def compact(self, dataset):
         self._command("compact", "--dataset", dataset)

@@ -37,6 +37,13 @@ def test_a_short_random_history_with_a_restore(check):
 
 
 @pytest.mark.slow
+def test_a_random_history_with_rows_that_wait(check):
+    histories = (draw_history(seed, 40) for seed in itertools.count(choose_seed()))
+    history = next(one for one in histories if "/ordinary" in one.world and "+when" in one.world)
+    assert check(history)["waiting rows checked"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
 def test_a_history_that_was_saved_as_a_regression_test_passes(name, check):
     assert not check(KEPT[name])["skipped"]
@@ -64,6 +71,30 @@ def test_several_people_stay_erased_after_a_kill_and_a_restore(check):
     counts = check(op.History("one-database", tuple(steps)))
     assert counts["units: warm-to-cold"] == 4
     assert not counts["skipped"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("dataset", "store"), [(op.TABLE, op.HOT_PG), (op.DOCUMENTS, op.HOT_MONGO)])
+@pytest.mark.parametrize("last_move", ["hot-to-warm", "warm-to-cold"])
+def test_a_reopened_row_survives_a_kill_and_a_restore_to_before_it_was_inserted_again(dataset, store, last_move, check):
+    """The rows get the values 3 and 4, and the first then gets 5, with which it waits."""
+    steps = [op.Write(dataset, -7, (0, 1)), op.Move(dataset, "hot-to-warm"), op.Move(dataset, last_move), op.Backup(1)]
+    merge = op.Move(dataset, "merge")
+    steps += [op.Write(dataset, -7, (0,)), op.Kill(merge, 12), op.Move(dataset, "hot-to-warm", by_flow=True)]
+    steps += [op.Restore(1, (store,)), op.Reconcile(), merge, op.Fsck()]
+    counts = check(op.History("two-databases/ordinary+when", tuple(steps)))
+    assert counts["waiting rows checked"]
+    assert (counts["units: merge"], counts["rows reported lost"]) == (1, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("dataset", "store"), [(op.TABLE, op.HOT_PG), (op.DOCUMENTS, op.HOT_MONGO)])
+def test_a_reopened_row_that_has_moved_again_keeps_its_newer_value_after_a_restore(dataset, store, check):
+    merge = op.Move(dataset, "merge")
+    steps = [op.Write(dataset, -7, (0, 1)), op.Move(dataset, "hot-to-warm"), op.Backup(1)]
+    steps += [op.Write(dataset, -7, (0,)), merge, op.Write(dataset, -7, (0,)), merge]
+    counts = check(op.History("two-databases/ordinary+when", (*steps, op.Restore(1, (store,)), op.Reconcile(), merge)))
+    assert (counts["units: merge"], counts["rows reported lost"]) == (1, 0)
 
 
 OTHER_ACTORS = (op.Stage(is_copy=True), op.Staged(("install", "untier"), op.TABLE, -7), op.NewCluster())

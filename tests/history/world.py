@@ -15,7 +15,7 @@ import yaml
 from pymongo import MongoClient, ReplaceOne
 
 from tests.history.flow_calls import call_flow
-from tests.history.model import DUE_AFTER_DAYS, RESTORE_WINDOW_DAYS, Key
+from tests.history.model import DUE_AFTER_DAYS, RESTORE_WINDOW_DAYS, WAITING_DIGITS, Key
 from tests.history.operations import DOCUMENTS, TABLE
 from tests.support.logins import make_logins_cheap
 from tests.support.servers.prefect_server import OnDemandPrefectServer
@@ -84,6 +84,7 @@ OWNERS_TABLES = {
 }
 """The key and the DDL of the table if it is an owner's. Some days have no partition."""
 
+WAITING_NOTE = f"[{WAITING_DIGITS}]>$"
 NOTE = re.compile(r"<(\w+)/(-?\d+)/([\w-]+)/(\d+)>")
 """Each row states its own key and value, so that a scan recognises it in any table, collection or file."""
 
@@ -139,6 +140,7 @@ class HistoryEnvironment(ABC):
         staging: another database on the same buckets, if there is one.
         points: the restore points that can be reached, with what the world needs to reach them.
         has_views: whether the table has `cold_rows: read`.
+        has_move_when: whether the collection, and the table if it is ordinary, have `move_when`.
         damaged: the ETags of the objects that were damaged.
     """
 
@@ -150,6 +152,7 @@ class HistoryEnvironment(ABC):
     is_one_database = True
     owners_table = ""
     has_views = False
+    has_move_when = False
 
     def __init__(self, directory):
         self.directory = directory
@@ -209,12 +212,23 @@ class HistoryEnvironment(ABC):
             file.write_text(text)
         return InterruptibleInstallation(self.directory / region)
 
+    @property
+    def conditional_datasets(self):
+        """The datasets that have `move_when`."""
+        if not self.has_move_when:
+            return ()
+        return (TABLE, DOCUMENTS) if self.owners_table == "ordinary" else (DOCUMENTS,)
+
     def install(self):
         self.key, create = OWNERS_TABLES.get(self.owners_table, ("person, ts", CREATE_TABLE))
         self.create_table = f"CREATE SCHEMA app; {create}"
         self.table = f"{'app' if self.owners_table else 'hot'}.{TABLE}"
         keys = f"table: {self.table}, " * bool(self.owners_table) + "cold_rows: read, " * self.has_views
+        keys += f"move_when: \"note !~ '{WAITING_NOTE}'\", " * (TABLE in self.conditional_datasets)
         policy = self.policy.replace("key: [person, ts]", f"{keys}key: [{self.key}]")
+        if self.has_move_when:
+            condition = json.dumps({"note": {"$not": {"$regex": WAITING_NOTE}}})
+            policy = policy.replace("key: [ts, _id]", f"key: [ts, _id]\n    move_when: {condition}")
         (self.directory / "policies.yaml").write_text(policy)
         self.site.sql(self.create_table)
         self.site.ok("install", "--at", clock_on(0))

@@ -89,6 +89,10 @@ class UpsertedDocuments(Documents):
         self._resolve()
         super().delete(way, day, last, seed)
 
+    def reopen(self, day, seed, deletes):
+        self._resolve()
+        return super().reopen(day, seed, deletes)
+
     def move(self, transition, day, by_flow=False):
         try:
             super().move(transition, day, by_flow)

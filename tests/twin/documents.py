@@ -41,6 +41,7 @@ class Documents(Pair):
         entry |= {"fields": fields.FIELDS, "time_format": self.setup.time_format}
         entry |= {"collection": self.setup.name} if self.setup.name else {}
         entry |= {"late": self.setup.late}
+        entry |= {"move_when": {"is_open": {"$ne": True}}} if self.setup.has_move_when else {}
         for collection in (self.hot, self.twin) if self.setup.strength else ():
             database.create_collection(collection.name, collation={"locale": "en", "strength": self.setup.strength})
         self.world.install(self.name, entry | {"overrides": {"compression": "never"}}, time_of(0))
@@ -56,6 +57,22 @@ class Documents(Pair):
 
     def read_both(self):
         return [list(collection.find()) for collection in (self.hot, self.twin)]
+
+    def make_wait(self, day, random):
+        """Write up to three documents of a day again with the field `is_open`, and return their `_id`s."""
+        found = self.find(time_of(day), time_of(day + 1), {})
+        documents = [document | {"is_open": True} for document in random.sample(found, min(3, len(found)))]
+        for collection in (self.hot, self.twin):
+            for document in documents:
+                collection.replace_one({"_id": document["_id"]}, document, upsert=True)
+        return [document["_id"] for document in documents]
+
+    def delete_waiting(self, key):
+        for collection in (self.hot, self.twin):
+            collection.delete_one({"_id": key})
+
+    def read_waiting(self):
+        return [list(collection.find({"is_open": True})) for collection in (self.hot, self.twin)]
 
     def has_late_rows(self, day):
         return any(at and time_of(day) <= at < time_of(day + 1) for at in map(self.time_in, self.hot.find()))

@@ -18,7 +18,8 @@ from tests.twin.world import SETTINGS
 FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys", "updates")
 """The form `views` has `cold_rows: read`, on each of the three forms of tables in turn. The form `keys` is `rows`
 with each kind of time-ordered key, and with views for every third seed. The form `updates` has `tiering update` on each
-of the three in turn, with views for every fourth seed."""
+of the three in turn, with views for every fourth seed. Half of the histories of ordinary tables and collections
+have `move_when`."""
 
 COLUMNS = 9
 READS_PER_UPDATE = 12
@@ -69,6 +70,9 @@ def draw_history(form, seed, reads):
     if form in existing.LAYOUTS and not has_updates:
         _insert_drop(Random(f"drop {form} {seed}"), changes)
         changes.append([op.DeleteReferenced(random.choice(op.MARKETS)), op.Move("hot-to-warm", 1)])
+    if form in ("rows", "documents") and not has_updates and seed % 4 < 2:
+        setup = replace(setup, has_move_when=True)
+        _insert_reopenings(Random(f"reopen {form} {seed}"), changes)
     if has_views:
         reads *= VIEW_READS_FACTOR
     operations = _draw_first_rows(random)
@@ -118,6 +122,13 @@ def _insert_updates(random, groups, count, writes):
             group += [_draw_change(random, "documents", writes), op.Move("merge", 2)][: random.randint(0, 2)]
             group.append(op.UndoUpdate(random.randint(1, CHANGES_MAX) if random.random() < 0.3 else 0))
         groups.insert(random.randint(len(groups) // 4, len(groups)), group)
+
+
+def _insert_reopenings(random, groups):
+    """Make rows wait for `move_when`: some before their first move, and others after it."""
+    for first_place in (0, len(groups) // 3, len(groups) // 2, len(groups) * 3 // 4):
+        reopening = op.Reopen(random.choice(op.OLD_DAYS[:-1]), _draw_seed(random), random.random() < 0.6)
+        groups.insert(random.randint(first_place, first_place + len(groups) // 4), [reopening])
 
 
 def _insert_drop(random, groups):

@@ -11,7 +11,7 @@ from tests.history.world import time_of
 from tests.twin import table_reads
 from tests.twin.compare import require_same
 from tests.twin.migrations import REMEDY, follow_remedy
-from tests.twin.operations import DAYS, MARKETS, OLD_DAYS, Delete, Migrate
+from tests.twin.operations import DAYS, MARKETS, OLD_DAYS, SLOTS, Delete, Migrate
 from tests.twin.pair import Failed, place_of
 from tests.twin.queries import compare_all_rows
 from tests.twin.schemas import PARTITION_SETTINGS, compare_dumps, to_plain
@@ -32,6 +32,8 @@ READERS = {name: reader for name, reader in table_reads.READERS.items() if not n
 
 ON_DELETE = ("CASCADE", "SET NULL", "NO ACTION")
 DAY_WITHOUT_PARTITION = 1
+WAITS = "OPEN"
+"""The market of the rows that wait for `move_when`. Any other write of such a row lets it move."""
 
 
 class ExistingTables(Tables):
@@ -47,10 +49,32 @@ class ExistingTables(Tables):
     def create_hot(self, body):
         if self.setup.on_delete:
             self.world.execute("CREATE TABLE markets (name text PRIMARY KEY)")
-            self.world.execute("INSERT INTO markets SELECT unnest($1::text[])", MARKETS)
+            self.world.execute("INSERT INTO markets SELECT unnest($1::text[])", (*MARKETS, WAITS))
             self.world.execute(self._foreign_key(TWIN))
         self._create_table(body)
-        return {"table": self.hot.replace('"', "")} | self.keys
+        condition = {"move_when": f"market IS DISTINCT FROM '{WAITS}'"} if self.setup.has_move_when else {}
+        return {"table": self.hot.replace('"', "")} | self.keys | condition
+
+    def make_wait(self, day, random):
+        """Write up to three rows of a day again with the market WAITS, and return their keys."""
+        in_day = self.in_range(time_of(day), time_of(day + 1))
+        rows = self.world.fetch(f"SELECT symbol, ts::text, n::text FROM {TWIN} WHERE {in_day} ORDER BY 1, 2, 3")
+        keys = random.sample(rows, min(3, len(rows)))
+        self.corrected |= {(symbol, str(at)) for symbol, at in (self.place_of(day, slot) for slot in SLOTS)}
+        self.world.execute(
+            f"""UPDATE {TWIN} SET market = '{WAITS}' WHERE {_has_key(keys)};
+                DELETE FROM {self.hot} WHERE {_has_key(keys)};
+                INSERT INTO {self.hot} SELECT * FROM {TWIN} WHERE {_has_key(keys)}"""
+        )
+        return keys
+
+    def delete_waiting(self, key):
+        self.world.execute("; ".join(f"DELETE FROM {table} WHERE {_has_key([key])}" for table in (self.hot, TWIN)))
+
+    def read_waiting(self):
+        if self.world.fetch("SELECT WHERE to_regclass($1) IS NULL", self.hot):  # it is dropped
+            return [], []
+        return [self.world.fetch(f"SELECT t::text FROM {name} t WHERE market = '{WAITS}'") for name in (self.hot, TWIN)]
 
     def _create_table(self, body):
         self._define('CREATE SCHEMA "Shop"')

@@ -36,6 +36,7 @@ class Table:
         long_bytes: the size of a quarter of the `text`, `bytea` and `jsonb` values.
         settings: of its databases, as names in `SETTINGS` of world.py.
         has_subject: its symbols are people, who can be erased.
+        has_move_when: the rows that `Reopen` has marked stay in the table.
     """
 
     databases: int
@@ -50,6 +51,7 @@ class Table:
     long_bytes: int = 0
     settings: tuple[str, ...] = ()
     has_subject: bool = False
+    has_move_when: bool = False
 
 
 @dataclass(frozen=True)
@@ -61,6 +63,7 @@ class Collection:
     name: str = ""
     late: str = "complete"
     strength: int = 0
+    has_move_when: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,6 +75,15 @@ class Write:
     slots: tuple[int, ...]
     seed: int
     is_partial: bool = False
+
+
+@dataclass(frozen=True)
+class Reopen:
+    """Write some rows of a day again, so that they wait for `move_when`. With `deletes`, delete one after a run."""
+
+    day: int
+    seed: int
+    deletes: bool = False
 
 
 @dataclass(frozen=True)

@@ -170,6 +170,17 @@ class Pair(ABC):
         else:
             result = self.command("run", transition, "--dataset", self.name, "--at", at)
         self.counts[f"units: {transition}"] += len(result["receipts"])
+        if self.setup.has_move_when:
+            require_same("the waiting rows differ", *self.read_waiting(), is_ordered=False)
+
+    def reopen(self, day, seed, deletes):
+        keys = self.make_wait(day, Random(seed))
+        if keys and deletes:
+            self.move("merge", day)
+            self.delete_waiting(keys[0])
+            self.counts[f"deleted after reopening: {self.tier(day)}"] += 1
+        self.world.clear_cache()
+        return bool(keys)
 
     def compact(self, by_flow):
         if by_flow:

@@ -37,6 +37,14 @@ def test_a_table_returns_after_a_migration_a_repeated_import_and_a_cascade(serve
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("form", ["rows", "documents"])
+def test_a_random_history_with_rows_that_wait(form, servers):
+    history = draw_history(form, choose_seed() * 4, reads=48)
+    assert history.world.has_move_when
+    assert check(history, servers)["did: reopen"]
+
+
+@pytest.mark.slow
 def test_the_postgres_engine_reads_and_deletes_every_type(servers):
     steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=day) for day in (0, 1, 3, op.YOUNG_DAY)]
     steps += [op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0), op.Write("upsert", 0, tuple(op.SLOTS)[:2], seed=9)]
