@@ -59,7 +59,8 @@ def draw_history(seed, length):
     table = "" if draw.world == "regions" else ("", "/ordinary", "/partitioned")[seed % 3]
     views = "+views" if draw.world != "two-databases" and seed % 4 != 3 else ""
     when = "+when" if seed % 5 in (1, 2) else ""
-    return History(draw.world + table + views + when, draw_flows(operations, seed))
+    route = "+in-place" if draw.world + table == "one-database/ordinary" and seed // 12 % 2 == 0 else ""
+    return History(draw.world + table + views + when + route, draw_flows(operations, seed))
 
 
 class _Draw:

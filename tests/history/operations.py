@@ -257,6 +257,7 @@ class History:
         world: `one-database` or `two-databases` (shared_world.py), or `regions` (regional_world.py). After the
             first two, `/ordinary` or `/partitioned` makes the table an owner's, which moves by rows or by partitions.
             A final `+views` gives it `cold_rows: read`, and its history view is checked with each query.
+            `+in-place` takes the warm tier from an ordinary table, so that its units are exported in place.
     """
 
     world: str

@@ -10,6 +10,7 @@ import pyarrow.parquet as parquet
 from tests.history.model import MIRROR, Copy
 from tests.history.operations import DOCUMENTS, LAKE
 from tests.history.world import read_notes
+from tests.support.setups.in_place import saved_files
 
 EVERY_TABLE = """
 SELECT nspname, relname, query_to_xml(format('SELECT t::text FROM %s t', c.oid::regclass), false, false, '')::text
@@ -44,9 +45,16 @@ def _databases(world):
     for side in ("hot",) if world.is_one_database else ("hot", "warm"):
         for schema, name, text in world.site.sql(EVERY_TABLE, database=side):
             yield f"{side}_pg", TIER_OF_SCHEMA.get(schema, _kind_of_trash(name)), html.unescape(text)
+        for table in saved_files(world.site) if world.is_in_place else ():
+            [(body,)] = world.site.sql(f"""SELECT string_agg("tiering parquet bytes", '' ORDER BY part) FROM {table}""")
+            yield f"{side}_pg", "trash", _read_parquet(body)
         database = world.mongo(side)
         for name in database.list_collection_names():
             yield f"{side}_mongo", TIER_OF_COLLECTION.get(name, _kind_of_trash(name)), str(list(database[name].find()))
+
+
+def _read_parquet(body):
+    return str(parquet.ParquetFile(io.BytesIO(body)).read(use_threads=False).to_pylist())
 
 
 def _kind_of_trash(name):
@@ -61,6 +69,5 @@ def _objects(world, site, current_only):
             continue
         if version["Key"].endswith(".parquet") and (version["IsLatest"] or not current_only):
             if version["ETag"] not in _texts:
-                file = parquet.ParquetFile(io.BytesIO(bucket.read(version)["Body"]))
-                _texts[version["ETag"]] = str(file.read(use_threads=False).to_pylist())
+                _texts[version["ETag"]] = _read_parquet(bucket.read(version)["Body"])
             yield version["Key"], _texts[version["ETag"]]

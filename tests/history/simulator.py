@@ -24,6 +24,7 @@ from tests.history.scan import find_copies, find_traces
 from tests.history.shared_world import SharedServerEnvironment
 from tests.history.staging import run_on_staging
 from tests.history.world import LEAD_DAYS, UPDATED_DAY, clock_on, day_of, read_notes, time_of
+from tests.support.setups.in_place import count_exports
 
 NEWEST_DAY = 2 * LEAD_DAYS
 """Ages count from a dataset's newest row, or from now if that is earlier. With a row on this day, it always is."""
@@ -64,6 +65,7 @@ def open_world(kind, stack, prefect):
         )
         world.owners_table, world.has_views = table, "views" in options
         world.has_move_when = "when" in options
+        world.is_in_place = "in-place" in options
         world.prefect = prefect
         with closing(world):
             world.open()
@@ -112,6 +114,7 @@ class Simulator(ClientOperations):
         self.model.today += days
 
     def move(self, dataset, transition, by_flow):
+        transition = self.world.transition_for(dataset, transition)
         if transition == "expire":
             self.model.may_expire(dataset)
         if by_flow:
@@ -123,6 +126,9 @@ class Simulator(ClientOperations):
             if transition == "expire" and receipt["state"] == "COMMITTED":
                 hot = {copy.key for copy in find_copies(self.world) if copy.tier == "hot"}
                 self.model.expired(dataset, day_of(receipt["unit"]["begin"]), hot)
+        if self.world.is_in_place and dataset == op.TABLE:
+            count = max(self.counts["units: exported in place"], count_exports(self.world.site))
+            self.counts["units: exported in place"] = count  # a restore may have lowered it
         if dataset in self.model.conditional_datasets:
             self._check_waiting_rows()
 
@@ -216,7 +222,14 @@ class Simulator(ClientOperations):
     def overtake(self, move, change, other):
         """Run another operation before a change of a move, and return whether the move had that many."""
         calls = []
-        words = "run", move.transition, "--dataset", move.dataset, *self._at(), "--json"
+        words = (
+            "run",
+            self.world.transition_for(move.dataset, move.transition),
+            "--dataset",
+            move.dataset,
+            *self._at(),
+            "--json",
+        )
         ran = run_overtaken(self.world, words, change, lambda: calls.append(self.step(other)))
         self._result_of("run", ran)
         self._check_rows(move.dataset)

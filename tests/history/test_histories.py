@@ -97,6 +97,20 @@ def test_a_reopened_row_that_has_moved_again_keeps_its_newer_value_after_a_resto
     assert (counts["units: merge"], counts["rows reported lost"]) == (1, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("world", ["one-database/ordinary+views+when+in-place", "regions/ordinary+in-place"])
+def test_exports_in_place_with_kills_an_erasure_a_restore_and_a_failover(world, check):
+    move = op.Move(op.TABLE, "hot-to-warm")
+    steps = [op.Write(op.TABLE, -7, (0, 1, 2, 3)), op.Backup(1), op.Mirror()]
+    steps += [op.Kill(move, 8), op.Write(op.TABLE, -7, (1,)), move, op.Backup(2), op.Erase(1)]
+    steps += [op.Write(op.TABLE, -6, (0, 2)), op.Move(op.TABLE, "hot-to-warm", by_flow=True)]
+    steps += [op.Failover(), op.Reconcile(), move, op.Backup(3), op.Write(op.TABLE, -5, (0, 3)), op.Kill(move, 9), move]
+    steps += [op.Restore(3, (op.HOT_PG,)), op.Reconcile(), move, op.Fsck()]
+    counts = check(op.History(world, tuple(steps)))
+    assert counts["units: exported in place"] >= 2
+    assert not counts["rows reported lost"]
+
+
 OTHER_ACTORS = (op.Stage(is_copy=True), op.Staged(("install", "untier"), op.TABLE, -7), op.NewCluster())
 
 

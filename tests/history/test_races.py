@@ -17,7 +17,12 @@ FIRST_DAY = -7
 
 @pytest.mark.parametrize(
     ("world", "dataset"),
-    [("two-databases", op.TABLE), ("one-database/ordinary", op.TABLE), ("one-database", op.DOCUMENTS)],
+    [
+        ("two-databases", op.TABLE),
+        ("one-database/ordinary", op.TABLE),
+        ("one-database/ordinary+in-place", op.TABLE),
+        ("one-database", op.DOCUMENTS),
+    ],
 )
 def test_a_write_during_a_move_is_kept(stack, session_prefect, world, dataset):
     dice = Random(f"{world} {choose_seed()}")

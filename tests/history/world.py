@@ -54,6 +54,10 @@ datasets:
     subject: person
     overrides: {{compression: never}}
 """
+IN_PLACE_KEYS = (
+    "route: prefer_in_place, overrides: {hot_to_warm: never, compression: never, "
+    f"warm_to_cold: {LEAD_DAYS + DUE_AFTER_DAYS['hot-to-warm']}d}}, "
+)
 UPDATED_DAY = 1000
 """Every row has this day in `updated_at`, which is the time column after a mistaken edit of the policy."""
 
@@ -141,6 +145,7 @@ class HistoryEnvironment(ABC):
         points: the restore points that can be reached, with what the world needs to reach them.
         has_views: whether the table has `cold_rows: read`.
         has_move_when: whether the collection, and the table if it is ordinary, have `move_when`.
+        is_in_place: whether the table has no warm tier, and is exported in place.
         damaged: the ETags of the objects that were damaged.
     """
 
@@ -153,6 +158,7 @@ class HistoryEnvironment(ABC):
     owners_table = ""
     has_views = False
     has_move_when = False
+    is_in_place = False
 
     def __init__(self, directory):
         self.directory = directory
@@ -219,12 +225,18 @@ class HistoryEnvironment(ABC):
             return ()
         return (TABLE, DOCUMENTS) if self.owners_table == "ordinary" else (DOCUMENTS,)
 
+    def transition_for(self, dataset, transition):
+        """Return what to run for a drawn transition. Without a warm tier, `warm-to-cold` empties the table."""
+        is_direct = self.is_in_place and (dataset, transition) == (TABLE, "hot-to-warm")
+        return "warm-to-cold" if is_direct else transition
+
     def install(self):
         self.key, create = OWNERS_TABLES.get(self.owners_table, ("person, ts", CREATE_TABLE))
         self.create_table = f"CREATE SCHEMA app; {create}"
         self.table = f"{'app' if self.owners_table else 'hot'}.{TABLE}"
         keys = f"table: {self.table}, " * bool(self.owners_table) + "cold_rows: read, " * self.has_views
         keys += f"move_when: \"note !~ '{WAITING_NOTE}'\", " * (TABLE in self.conditional_datasets)
+        keys += IN_PLACE_KEYS * self.is_in_place
         policy = self.policy.replace("key: [person, ts]", f"{keys}key: [{self.key}]")
         if self.has_move_when:
             condition = json.dumps({"note": {"$not": {"$regex": WAITING_NOTE}}})

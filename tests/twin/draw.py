@@ -15,11 +15,15 @@ from tests.twin.migrations import MIGRATIONS
 from tests.twin.updates import INTERRUPTIONS
 from tests.twin.world import SETTINGS
 
-FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys", "updates")
+FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys", "updates", "in-place")
 """The form `views` has `cold_rows: read`, on each of the three forms of tables in turn. The form `keys` is `rows`
 with each kind of time-ordered key, and with views for every third seed. The form `updates` has `tiering update` on each
 of the three in turn, with views for every fourth seed. Half of the histories of ordinary tables and collections
-have `move_when`."""
+have `move_when`. The form `in-place` is `rows` without a warm tier. It has views for every third seed, and updates
+with an erasure for every other third."""
+
+OWN_TYPES = ("enum", "composite")
+"""A table with one of these types moves in batches."""
 
 COLUMNS = 9
 READS_PER_UPDATE = 12
@@ -36,11 +40,16 @@ def draw_history(form, seed, reads):
     random = Random(f"{form} {seed}")
     has_views = form == "views"
     has_updates = form == "updates"
+    is_in_place = form == "in-place"
     times = list(existing.TIMES)
     if form == "keys":
         form = "rows"
         times = list(keys.TIMES)
         has_views = seed % 3 == 2
+    elif is_in_place:
+        form = "rows"
+        has_views = seed % 3 == 1
+        has_updates = seed % 3 == 2
     elif has_views or has_updates:
         form = ("tables", *existing.LAYOUTS)[seed % 3]
         has_views |= seed % 4 == 3
@@ -55,6 +64,9 @@ def draw_history(form, seed, reads):
         readers = existing.READERS
         if time in keys.TIMES:  # with `error`, no read of the view would be compared once a unit is cold
             setup = replace(setup, cold_rows="omit")
+    if is_in_place:
+        key, *types = (name if name not in OWN_TYPES else "text" for name in (setup.key, *setup.types))
+        setup = replace(setup, databases=1, key=key, types=tuple(types), is_in_place=True)
     if has_views:
         setup = replace(setup, databases=1, cold_rows="read")
         readers = view_reads.READERS

@@ -8,6 +8,7 @@ from zoneinfo import ZoneInfo
 
 from tests.history.model import require
 from tests.history.world import time_of
+from tests.support.setups.in_place import count_exports
 from tests.twin import table_reads
 from tests.twin.compare import require_same
 from tests.twin.migrations import REMEDY, follow_remedy
@@ -16,6 +17,7 @@ from tests.twin.pair import Failed, place_of
 from tests.twin.queries import compare_all_rows
 from tests.twin.schemas import PARTITION_SETTINGS, compare_dumps, to_plain
 from tests.twin.tables import TWIN, Tables, _has_key
+from tests.twin.world import DUE_AFTER_DAYS
 
 LAYOUTS = ("partitions", "rows")
 TIMES = {
@@ -32,6 +34,10 @@ READERS = {name: reader for name, reader in table_reads.READERS.items() if not n
 
 ON_DELETE = ("CASCADE", "SET NULL", "NO ACTION")
 DAY_WITHOUT_PARTITION = 1
+IN_PLACE = {
+    "route": "prefer_in_place",
+    "overrides": {"hot_to_warm": "never", "compression": "never", "warm_to_cold": f"{DUE_AFTER_DAYS['hot-to-warm']}d"},
+}
 WAITS = "OPEN"
 """The market of the rows that wait for `move_when`. Any other write of such a row lets it move."""
 
@@ -53,7 +59,17 @@ class ExistingTables(Tables):
             self.world.execute(self._foreign_key(TWIN))
         self._create_table(body)
         condition = {"move_when": f"market IS DISTINCT FROM '{WAITS}'"} if self.setup.has_move_when else {}
-        return {"table": self.hot.replace('"', "")} | self.keys | condition
+        route = IN_PLACE if self.setup.is_in_place else {}
+        return {"table": self.hot.replace('"', "")} | self.keys | condition | route
+
+    def move(self, transition, day, by_flow=False):
+        if not self.setup.is_in_place or transition not in ("hot-to-warm", "warm-to-cold"):
+            super().move(transition, day, by_flow)
+            return
+        earlier_count = count_exports(self.world.site)
+        # Without a warm tier, this transition takes the units out of the table, at the age of `hot-to-warm`.
+        super().move("warm-to-cold", day + DUE_AFTER_DAYS["hot-to-warm"] - DUE_AFTER_DAYS["warm-to-cold"], by_flow)
+        self.counts["units: exported in place"] += count_exports(self.world.site) - earlier_count
 
     def make_wait(self, day, random):
         """Write up to three rows of a day again with the market WAITS, and return their keys."""

@@ -37,6 +37,7 @@ class Table:
         settings: of its databases, as names in `SETTINGS` of world.py.
         has_subject: its symbols are people, who can be erased.
         has_move_when: the rows that `Reopen` has marked stay in the table.
+        is_in_place: it has no warm tier, and every move out of the table exports its units in place if it can.
     """
 
     databases: int
@@ -52,6 +53,7 @@ class Table:
     settings: tuple[str, ...] = ()
     has_subject: bool = False
     has_move_when: bool = False
+    is_in_place: bool = False
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,12 @@ def check(history, servers):
 @pytest.mark.parametrize("form", [*FORMS[:2], *(pytest.param(form, marks=pytest.mark.slow) for form in FORMS[2:])])
 def test_a_short_random_history(form, servers):
     counts = check(draw_history(form, choose_seed(), reads=72), servers)
-    assert {name.rpartition(", ")[2] for name in counts if name.startswith("compared")} >= {"warm", "cold"}
+    tiers = {name.rpartition(", ")[2] for name in counts if name.startswith("compared")}
+    if form == "in-place":
+        assert counts["units: exported in place"]
+        assert "cold" in tiers
+    else:
+        assert tiers >= {"warm", "cold"}
 
 
 @pytest.mark.slow
