@@ -306,6 +306,19 @@ def test_waiting_rows_stay_and_the_condition_uses_the_time_zone_of_the_database(
     shop.assert_all_in_place("events")
 
 
+def test_a_row_that_was_exported_in_place_is_reopened_and_stays_deleted(open_events):
+    shop = open_events("", with_key("move_when: n > 0"))
+    move(shop)
+    assert count_exports(shop) == 1
+    shop.twin("UPDATE events SET n = 0 WHERE id = 7")
+    shop.own("INSERT INTO events SELECT * FROM twin.events WHERE id = 7")
+    move(shop)
+    shop.both("DELETE FROM events WHERE id = 7")
+    assert not shop.sweep_at_once().code
+    shop.ok("untier", "events")
+    shop.assert_all_in_place("events")
+
+
 STALL = """; CREATE TABLE stall (is_read_only text);
     CREATE FUNCTION is_done(n int) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
     BEGIN
