@@ -26,6 +26,7 @@ from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.backup import REREAD_PERCENT
 from tiering.model.buckets import check_endpoint, normalize_location
+from tiering.model.catalogs import parse_catalogs
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 
 LEDGER_HINT = (
@@ -298,6 +299,12 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     files_bucket: BucketLocation = Field(
         default="tiering-files", description="This bucket holds files such as charts, exported reports and models."
     )
+    iceberg_catalogs: OptionalUrl = Field(
+        default=None,
+        description="This setting configures the external Iceberg catalogs for `tiering lake register`. List "
+        "PyIceberg's properties as `CATALOG.PROPERTY=VALUE`, separated by commas, such as "
+        "`athena.type=glue,athena.glue.region=eu-west-1`.",
+    )
     notify_urls: OptionalUrl = Field(
         default=None,
         description="Tiering sends notifications about alerts and failed drills to these URLs, separated by spaces. "
@@ -455,6 +462,12 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         description="To run parallel moves on a Dask cluster instead of in threads, set this to the `tcp://host:port` "
         "of the Dask scheduler.",
     )
+
+    @field_validator("iceberg_catalogs")
+    @classmethod
+    def _check_catalogs(cls, text: SecretStr | None) -> SecretStr | None:
+        parse_catalogs(text.get_secret_value() if text else "")
+        return text
 
     @field_validator("redis_url")
     @classmethod

@@ -7,10 +7,12 @@ from concurrent.futures import ProcessPoolExecutor
 import pyarrow as pa
 import pytest
 import yaml
+from pyiceberg.catalog.glue import GlueCatalog
 from pyiceberg.catalog.sql import SqlCatalog
 from sqlalchemy import make_url
 
 from tests.lifecycle.few_datasets import SmallInstallation
+from tests.support.servers.moto import Moto
 from tests.support.setups.installation import days_ago
 
 pytestmark = pytest.mark.slow
@@ -107,6 +109,69 @@ def test_another_table_of_the_same_name_is_left_alone(site, catalog, run_with_ca
 def test_the_lakes_own_catalog_is_refused(site, run_with_catalog):
     run_with_catalog(site, "lake", "unregister", "tiering", code=2)
     assert site.sql("SELECT table_namespace, table_name FROM tiering.iceberg_tables") == [TABLE]
+
+
+def configure(site, name, properties):
+    with (site.directory / ".env").open("a") as file:
+        print("\nTIERING_ICEBERG_CATALOGS=" + ",".join(f"{name}.{k}={v}" for k, v in properties.items()), file=file)
+
+
+def catalog_remarks(site):
+    remarks = site.tiering("doctor", "--json").json["remarks"]
+    return [remark for remark in remarks if remark["topic"] == "catalog"]
+
+
+def test_doctor_reports_a_catalog_that_a_worker_without_its_settings_left_behind(site, catalog, properties):
+    unconfigured = (site.directory / ".env").read_text()
+    configure(site, "theirs", properties)
+    assert "cannot update a table in place" in site.ok("lake", "register", "theirs").err
+    old_location = catalog.load_table(TABLE).metadata_location
+
+    (site.directory / ".env").write_text(unconfigured)
+    add_cold_day(site, 899)
+    assert [remark["verdict"] for remark in catalog_remarks(site)] == ["not checked"]
+    configure(site, "theirs", properties)
+    [remark] = catalog_remarks(site)
+    assert (remark["verdict"], "is behind" in remark["text"]) == ("problem", True)
+    site.destroy_object(old_location.split("/", 3)[3])
+    [remark] = catalog_remarks(site)
+    assert (remark["verdict"], "were deleted" in remark["text"]) == ("problem", True)
+
+    site.ok(*remark["remedy"].split("`")[1].split()[1:])
+    assert catalog.load_table(TABLE).scan().to_arrow().num_rows == 10
+    site.ok("sweep")
+    assert [remark["verdict"] for remark in catalog_remarks(site)] == ["ok"]
+
+
+def test_a_glue_table_keeps_what_its_owner_added(site, properties):
+    with Moto() as moto:
+        access = {"endpoint": moto.url, "region": "us-east-1", "access-key-id": "any", "secret-access-key": "any"}
+        properties = {name: value for name, value in properties.items() if name != "uri"}
+        properties |= {f"glue.{name}": value for name, value in access.items()}
+        configure(site, "athena", properties | {"type": "glue"})
+        assert "in place" not in site.ok("lake", "register", "athena").err
+        catalog = GlueCatalog("athena", **properties)
+
+        def read_entry():
+            return catalog.glue.get_table(DatabaseName="lake", Name="market_bars")["Table"]
+
+        before = read_entry()
+        edited = {name: before[name] for name in ("Name", "TableType", "Parameters", "StorageDescriptor")}
+        edited["Parameters"]["team"] = "research"
+        edited["StorageDescriptor"]["Columns"][0]["Comment"] = "As on the exchange"
+        edited["StorageDescriptor"]["Columns"][0]["Parameters"]["sensitivity"] = "low"
+        catalog.glue.update_table(DatabaseName="lake", TableInput=edited | {"Description": "Prices", "Owner": "desk"})
+
+        site.sql("ALTER TABLE hot.market_bars ADD venue text")
+        add_cold_day(site, 899)
+        after = read_entry()
+        assert catalog.load_table(TABLE).scan().to_arrow().num_rows == 10
+        assert (after["Description"], after["Owner"], after["Parameters"]["team"]) == ("Prices", "desk", "research")
+        assert after["CreateTime"] == before["CreateTime"]
+        columns = after["StorageDescriptor"]["Columns"]
+        assert columns[0] == edited["StorageDescriptor"]["Columns"][0]
+        assert "venue" in [column["Name"] for column in columns]
+        assert [remark["verdict"] for remark in catalog_remarks(site)] == ["ok"]
 
 
 @pytest.mark.usefixtures("catalog")

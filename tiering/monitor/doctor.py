@@ -40,6 +40,7 @@ from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
 from tiering.monitor.backup_trial import with_backup_trial
 from tiering.monitor.buckets import check_capabilities
+from tiering.monitor.catalogs import check_catalogs
 from tiering.monitor.orchestration import SECRETS, examine_prefect
 from tiering.monitor.ownership import check_only_copy, check_owner, describe_uncompared
 from tiering.monitor.plan.calendars import check_calendars
@@ -160,6 +161,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         if is_installed:
             yield from _run_check("ledger", partial(check_sql_settings, stores))
             yield from _run_check("policy", partial(check_waiting_rows, stores, datetime.now(UTC)))
+            yield from _run_check("ledger", partial(check_catalogs, stores))
             yield from _run_check("policy", partial(check_backup_traffic, settings, stores))
         yield from check_schedules(stores, settings.policies)
 

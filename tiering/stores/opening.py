@@ -70,6 +70,8 @@ class Stores:
     region: str = ""
     platform_url: SecretStr | None = None
     """The URL of TradingAgents-CN's own MongoDB. Documents archived from it are stored in the dataset `originals`."""
+    iceberg_catalogs: SecretStr | None = None
+    """The setting that configures external Iceberg catalogs."""
     is_reconciling: bool = False
     """Whether `tiering reconcile` is the caller. Its repairs must run while other operations are refused after a
     restore.
@@ -173,6 +175,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             open_regions=partial(_open_mirrors, settings, policies, mirror_guard, needs_database=False),
             open_backups=partial(_open_backups, settings, ownership.guard(VAULT)),
             platform_url=settings.platform_url,
+            iceberg_catalogs=settings.iceberg_catalogs,
             region=settings.region or (policies.regions.primary if policies.regions else ""),
         )
 

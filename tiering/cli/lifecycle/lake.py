@@ -24,7 +24,9 @@ lake_app = typer.Typer(
 )
 objects_app = typer.Typer(no_args_is_help=True, help="List S3 objects, and restore them from S3 Deep Archive.")
 
-_Catalog = Annotated[str, typer.Argument(help="The catalog's name in the PyIceberg configuration.")]
+_Catalog = Annotated[
+    str, typer.Argument(help="The catalog's name in TIERING_ICEBERG_CATALOGS or in PyIceberg's configuration.")
+]
 _Namespace = Annotated[str, typer.Option(help="Use this namespace for the tables in the external Iceberg catalog.")]
 _Prefix = Annotated[
     str, typer.Option("--prefix", help="Include only the objects whose S3 keys start with this prefix.")
@@ -75,11 +77,11 @@ def serve(as_json: Json = False) -> None:
 def register(catalog: _Catalog, namespace: _Namespace = "lake", as_json: Json = False) -> None:
     """Register or refresh the tables in another Iceberg catalog.
 
-    The daily cleanup (`tiering sweep`) keeps the registered tables up to date. The Prefect worker that runs the daily
-    cleanup needs the PyIceberg configuration of the external catalog.
+    Tiering then refreshes the tables after every change. Configure the catalog in `.env` first, for example with
+    TIERING_ICEBERG_CATALOGS=athena.type=glue, so that the workers can reach it too.
 
     Examples:
-        PYICEBERG_CATALOG__ATHENA__TYPE=glue tiering lake register athena
+        tiering lake register athena
     """
     from tiering.lifecycle.lake import register_lake
 
@@ -95,7 +97,7 @@ def unregister(catalog: _Catalog, namespace: _Namespace = "lake", as_json: Json 
     The command does not delete any data files, whereas DROP TABLE does in some query engines.
 
     Examples:
-        PYICEBERG_CATALOG__ATHENA__TYPE=glue tiering lake unregister athena
+        tiering lake unregister athena
     """
     from tiering.lifecycle.lake import unregister_lake
 
@@ -108,6 +110,7 @@ def _show_catalog_changes(catalog: str, changes: CatalogChanges, as_json: bool) 
     rows = [{"table": name, "result": result} for name, result in changes.outcomes.items()]
     document = {"catalog": catalog, "tables": rows, "failed": [str(problem) for problem in changes.problems]}
     output.emit(document, as_json, output.Table("", ["table", "result"], changes.outcomes.items()))
+    output.notes(changes.warnings)
     output.exit_on_problems(changes.problems)
 
 

@@ -19,6 +19,7 @@ from .readable import require_readable as require_readable
 from .readable import require_restored as require_restored
 from .registrations import CatalogChanges as CatalogChanges
 from .registrations import follow_lake as follow_lake
+from .registrations import read_catalog_states as read_catalog_states
 from .registrations import register_lake as register_lake
 from .registrations import unregister_lake as unregister_lake
 from .rewrite import FileRewrite as FileRewrite

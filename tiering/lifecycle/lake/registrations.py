@@ -10,8 +10,9 @@ import multiprocessing
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing.pool import ThreadPool
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from tiering.errors import SettingsError, StoreUnavailable, TieringError
 from tiering.lifecycle.integrity import marks
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+Result = TypeVar("Result")
+
 FOLLOW_SECONDS = 30
 """The longest that an operation waits for a catalog to refresh one table."""
 
@@ -39,6 +42,7 @@ class CatalogChanges:
 
     outcomes: dict[str, str] = field(default_factory=dict)
     problems: list[TieringError] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogChanges:
@@ -59,7 +63,33 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
     changes = _change_each_table(stores, catalog_name, catalog.register)
     if changes.outcomes or not changes.problems:
         registrations.add_registration(stores.warm, catalog_name, namespace)
+        sample = next(iter(changes.outcomes), None)
+        try:
+            if not _change_table(stores, catalog_name, lambda _: catalog.can_update(sample), sample or namespace):
+                changes.warnings.append(_describe_dropping(catalog_name, namespace, is_tested=bool(sample)))
+        except TieringError as exc:  # every later refresh would fail in the same way
+            changes.problems.append(exc)
     return changes
+
+
+def _describe_dropping(catalog_name: str, namespace: str, *, is_tested: bool) -> str:
+    verb = "cannot" if is_tested else "may not be able to"
+    return (
+        f"The catalog {catalog_name} {verb} update a table in place. In such a catalog, Tiering drops and recreates "
+        "the table's entry after every change, which removes its grants, owner and tags. Grant access to the "
+        f"namespace {namespace} instead of single tables."
+    )
+
+
+def read_catalog_states(stores: Stores, catalog_name: str, namespace: str) -> dict[str, str]:
+    """Compare each Iceberg table with its entry in an external catalog. See `ExternalCatalog.read_state`.
+
+    Raises:
+        SettingsError: The catalog is not configured here.
+        StoreUnavailable: The catalog cannot be read.
+    """
+    catalog = _call_in_time("open catalog", catalog_name, partial(_open_catalog, stores, catalog_name, namespace))
+    return {table: _call_in_time("read", table, partial(catalog.read_state, table)) for table in stores.lake.datasets()}
 
 
 def unregister_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogChanges:
@@ -95,7 +125,7 @@ def follow_lake(stores: Stores, tables: Collection[str], *, is_routine: bool = F
         return
     from tiering.stores.lake.registered import has_configured_catalog  # imports PyIceberg
 
-    if is_routine and not has_configured_catalog():
+    if is_routine and not has_configured_catalog(stores.iceberg_catalogs):
         return
     for registration in registrations.list_registrations(stores.warm):
         began_at = time.monotonic()
@@ -118,28 +148,30 @@ def follow_lake(stores: Stores, tables: Collection[str], *, is_routine: bool = F
 
 
 def _refresh_in_time(stores: Stores, catalog_name: str, namespace: str, table: str) -> str:
-    """Refresh one table in an external catalog, giving up after `FOLLOW_SECONDS`.
-
-    Most catalog clients have no timeout, so a request that hangs is abandoned in a daemon thread.
-    """
-
     def register(table: str) -> str:
-        with ThreadPool(1) as thread:
-            result = thread.apply_async(lambda: _open_catalog(stores, catalog_name, namespace).register(table))
-            try:
-                return result.get(FOLLOW_SECONDS)
-            except multiprocessing.TimeoutError:
-                raise StoreUnavailable(
-                    "register",
-                    table,
-                    f"the Iceberg catalog gave no answer within {FOLLOW_SECONDS} s",
-                    "Check that the catalog's server is running and reachable.",
-                ) from None
+        return _call_in_time("register", table, lambda: _open_catalog(stores, catalog_name, namespace).register(table))
 
     return _change_table(stores, catalog_name, register, table)
 
 
-def _change_table(stores: Stores, catalog_name: str, change: Callable[[str], str], table: str) -> str:
+def _call_in_time(operation: str, subject: str, call: Callable[[], Result]) -> Result:
+    """Call a function that uses an external catalog, giving up after `FOLLOW_SECONDS`.
+
+    Most catalog clients have no timeout, so a request that hangs is abandoned in a daemon thread.
+    """
+    with ThreadPool(1) as thread:
+        try:
+            return thread.apply_async(call).get(FOLLOW_SECONDS)
+        except multiprocessing.TimeoutError:
+            raise StoreUnavailable(
+                operation,
+                subject,
+                f"the Iceberg catalog gave no answer within {FOLLOW_SECONDS} s",
+                "Check that the catalog's server is running and reachable.",
+            ) from None
+
+
+def _change_table(stores: Stores, catalog_name: str, change: Callable[[str], Result], table: str) -> Result:
     """Apply a change to a table's entry in an external catalog, while holding that catalog's lock.
 
     Most catalogs can replace an entry only by dropping and recreating it, so without the lock the older of two
@@ -153,7 +185,7 @@ def _change_table(stores: Stores, catalog_name: str, change: Callable[[str], str
 def _open_catalog(stores: Stores, name: str, namespace: str) -> ExternalCatalog:
     from tiering.stores.lake.registered import ExternalCatalog  # imports PyIceberg
 
-    return ExternalCatalog(name, namespace, stores.lake)
+    return ExternalCatalog(name, namespace, stores.lake, stores.iceberg_catalogs)
 
 
 def _change_each_table(stores: Stores, catalog_name: str, change: Callable[[str], str]) -> CatalogChanges:

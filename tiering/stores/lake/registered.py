@@ -8,20 +8,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from pydantic import SecretStr
 from pyiceberg.catalog import Catalog, list_catalogs, load_catalog
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError, NotInstalledError, TableAlreadyExistsError
 from sqlalchemy import inspect
 
 from tiering import errors
+from tiering.model.catalogs import parse_catalogs
 from tiering.stores.lake.catalog import CATALOG, CATALOG_SCHEMA, NAMESPACE
 from tiering.stores.lake.tables import IcebergLake
 
-_HINT = "Configure the catalog for pyiceberg, with PYICEBERG_CATALOG__NAME__TYPE=glue or in ~/.pyiceberg.yaml."
+_HINT = "Configure the catalog in `.env`, for example with TIERING_ICEBERG_CATALOGS={}.type=glue."
 
 
 class ExternalCatalog:
-    """Registers Tiering's Iceberg tables in one namespace of an external catalog that is configured for PyIceberg.
+    """Registers Tiering's Iceberg tables in one namespace of an external catalog.
+
+    The catalog is configured in `setting`, which is the value of TIERING_ICEBERG_CATALOGS, or for PyIceberg itself.
 
     Raises:
         SettingsError: The catalog is not configured, or is Tiering's own catalog.
@@ -29,15 +33,18 @@ class ExternalCatalog:
         AlreadyExists: An unrelated table has the same name, and was left unchanged. Any method can raise this.
     """
 
-    def __init__(self, name: str, namespace: str, lake: IcebergLake) -> None:
+    def __init__(self, name: str, namespace: str, lake: IcebergLake, setting: SecretStr | None = None) -> None:
         self._name = name
         self._namespace = namespace
         self._lake = lake
         with _map_errors("open catalog", name):
             try:
-                self._catalog = load_catalog(name)
+                properties = parse_catalogs(setting.get_secret_value() if setting else "").get(name.lower(), {})
+                self._catalog = load_catalog(name, **properties)
             except (ValueError, ImportError, NotInstalledError) as exc:
-                raise errors.SettingsError("open catalog", name, " ".join(str(exc).split()), _HINT) from exc
+                raise errors.SettingsError(
+                    "open catalog", name, " ".join(str(exc).split()), _HINT.format(name)
+                ) from exc
             if namespace == NAMESPACE and _is_own_catalog(self._catalog):
                 cause = "this is the lake's own catalog, which Tiering already keeps up to date"
                 raise errors.SettingsError(
@@ -56,13 +63,52 @@ class ExternalCatalog:
                 self._catalog.create_namespace_if_not_exists(self._namespace)
                 self._catalog.register_table(identifier, location)
                 return "registered"
-            with suppress(NotImplementedError, TableAlreadyExistsError):  # only newer REST catalogs replace in place
-                self._catalog.register_table(identifier, location, overwrite=True)
-                return "refreshed"
-            # `drop_table` removes only the entry. Unlike `purge_table`, it deletes no file.
-            self._catalog.drop_table(identifier)
-            self._catalog.register_table(identifier, location)
+            if not self._update_entry(table, location):
+                # `drop_table` removes only the entry. Unlike `purge_table`, it deletes no file.
+                self._catalog.drop_table(identifier)
+                self._catalog.register_table(identifier, location)
             return "refreshed"
+
+    def can_update(self, table: str | None) -> bool:
+        """Return whether the catalog is known to refresh an entry without dropping it.
+
+        Servers of one type differ, so this is tried on `table`, which must be registered.
+        """
+        from pyiceberg.catalog.glue import GlueCatalog  # imports boto3
+
+        if isinstance(self._catalog, GlueCatalog):
+            return True
+        if table is None:
+            return False
+        with _map_errors("register", self._full_name(table)):
+            return self._update_entry(table, self._lake.metadata_location(table))
+
+    def read_state(self, table: str) -> str:
+        """Compare a table's entry with the table. Return "current", "absent", "behind" or "unreadable"."""
+        # The table is read before and after the entry, because a move may commit and refresh it in between.
+        location = self._lake.metadata_location(table)
+        with _map_errors("read", self._full_name(table)):
+            entry = self._read_entry(table)
+        if entry is None:
+            return "absent"
+        if entry in (location, self._lake.metadata_location(table)):
+            return "current"
+        return "behind" if entry else "unreadable"
+
+    def _update_entry(self, table: str, location: str) -> bool:
+        """Point an existing entry at a metadata file. Return False if the catalog cannot do that in place."""
+        from pyiceberg.catalog.glue import GlueCatalog  # imports boto3
+
+        from tiering.stores.lake.glue import update_glue_table
+
+        identifier = (self._namespace, table)
+        if isinstance(self._catalog, GlueCatalog):
+            update_glue_table(self._catalog, identifier, location)
+            return True
+        with suppress(NotImplementedError, TableAlreadyExistsError):  # only newer REST catalogs can overwrite
+            self._catalog.register_table(identifier, location, overwrite=True)
+            return True
+        return False
 
     def unregister(self, table: str) -> str:
         """Remove a table's entry. Return "unregistered" or "absent"."""
@@ -100,9 +146,9 @@ class ExternalCatalog:
         return f"{self._name}.{self._namespace}.{table}"
 
 
-def has_configured_catalog() -> bool:
-    """Return whether PyIceberg's configuration names a catalog."""
-    return bool(list_catalogs())
+def has_configured_catalog(setting: SecretStr | None) -> bool:
+    """Return whether TIERING_ICEBERG_CATALOGS or PyIceberg's configuration names a catalog."""
+    return bool(setting or list_catalogs())
 
 
 def _is_own_catalog(catalog: Catalog) -> bool:
