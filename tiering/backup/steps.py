@@ -118,16 +118,23 @@ class BackupSteps:
             self._backups_with(backup).prove(backup, self._now(), progress)
         except errors.TieringError as exc:
             # A machine that lacks a program or disk space must still notice a damaged backup.
-            if is_inconclusive(exc):
-                self._verify_instead(backup, progress)
+            if is_inconclusive(exc) and self._verify_instead(backup, progress):
+                outcome = (
+                    f"The backup {backup.backup_id} is stored, and its files are intact, but it has not passed a test "
+                    f"restore. When the cause is fixed, run `tiering backups verify {backup.backup_id} --prove`."
+                )
+                exc.with_summary(f"{outcome} {exc.summary}".strip())
             raise
 
-    def _verify_instead(self, backup: Backup, progress: Progress) -> None:
+    def _verify_instead(self, backup: Backup, progress: Progress) -> bool:
+        """Verify a backup's files. Return False if they could not be checked either."""
         try:
             self.verify(backup, progress)
         except errors.TieringError as exc:
             if not is_inconclusive(exc):
                 raise
+            return False
+        return True
 
     def prove_newest(self, store: StoreName, kind: BackupKind, source: str) -> Backup | None:
         """Test-restore the newest backup of this kind, and return that backup.

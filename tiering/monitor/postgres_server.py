@@ -53,7 +53,8 @@ def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iter
     with suppress(errors.PolicyError):
         rules = read_strategy(settings).of(StoreName.POSTGRESQL)
     programs = find_programs(major, bin_dir)
-    yield from check_postgres(name, replace(facts, programs=major if programs else major_version(bin_dir)), rules)
+    facts = replace(facts, programs=major if programs else major_version(bin_dir))
+    yield from check_postgres(name, facts, rules, has_backup_key=bool(settings.backup_key))
     yield from _check_collations(settings, name)
     if rules and rules.pgbackrest:
         yield from check_pgbackrest(name, url, rules, has_programs=programs is not None)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tiering.model.backup import StoreName
+from tiering.model.backup import StoreName, StoreStrategy
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
 from tiering.monitor.plan.doctor import DoctorVerdict, check_bucket, check_mongo, check_postgres, check_redis
 from tiering.policy.backups import parse_strategy
 
+PHYSICAL_BACKUPS = StoreStrategy(StoreName.POSTGRESQL, (), {}, None)
 HEALTHY = (
     check_postgres("pg", PostgresFacts(180001, programs=18)),
     check_mongo("mongo", MongoFacts("8.0.4")),
@@ -34,6 +35,16 @@ UNHEALTHY = {
     ),
     "PostgreSQL 16": (check_postgres("pg", PostgresFacts(160002, programs=16)), DoctorVerdict.LIMIT, "are skipped"),
     "other programs": (check_postgres("pg", PostgresFacts(170002, programs=18)), DoctorVerdict.LIMIT, "PostgreSQL 17"),
+    "other programs on a machine that takes backups": (
+        check_postgres("pg", PostgresFacts(170002, programs=18), PHYSICAL_BACKUPS, has_backup_key=True),
+        DoctorVerdict.PROBLEM,
+        "PostgreSQL 17",
+    ),
+    "other programs on a machine without the key": (
+        check_postgres("pg", PostgresFacts(170002, programs=18), PHYSICAL_BACKUPS),
+        DoctorVerdict.LIMIT,
+        "PostgreSQL 17",
+    ),
     "an unbounded slot": (
         check_postgres("pg", PostgresFacts(180001, programs=18, slot_keeps="-1")),
         DoctorVerdict.LIMIT,

@@ -1,6 +1,7 @@
 """Free the disk space of a PostgreSQL table's deleted rows.
 
 VACUUM makes the space reusable within the table. VACUUM FULL and pg_repack return it to the file system.
+PostgreSQL 19's REPACK (CONCURRENTLY) is not used, because a transaction with an older snapshot then sees no rows.
 """
 
 from __future__ import annotations

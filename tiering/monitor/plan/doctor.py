@@ -26,6 +26,7 @@ NEWEST_TESTED = {"PostgreSQL": (18,), "MongoDB": (8, 0), "Redis": (8,), "Valkey"
 WAL_SENDERS_MIN = 4
 """The WAL senders that backups need: two for the archiver, one for a base backup, and one for its WAL."""
 
+_NO_PROGRAMS = "backups cannot be verified or restored here"
 _SENDERS_REMEDY = f"Backups need {WAL_SENDERS_MIN} of max_wal_senders. Raise it, and restart the server."
 LOGICAL_REMEDY = "In backup_strategy.postgresql, write `method: logical`, and remove `log` and `incremental`."
 
@@ -76,8 +77,13 @@ def _check_tested(server: str, product: str, version: tuple[int, ...], text: str
     return DoctorRemark(server, "version", DoctorVerdict.LIMIT, f"{text}: this version is untested", remedy)
 
 
-def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | None = None) -> Iterator[DoctorRemark]:
-    """Check a PostgreSQL server's version, and whether it supports moves and backups."""
+def check_postgres(
+    server: str, facts: PostgresFacts, rules: StoreStrategy | None = None, *, has_backup_key: bool = False
+) -> Iterator[DoctorRemark]:
+    """Check a PostgreSQL server's version, and whether it supports moves and backups.
+
+    A machine without the backup key takes no backups, so it does not need the server's programs.
+    """
     major = facts.version // 10_000
     name = f"PostgreSQL {major}" + (f" with TimescaleDB {facts.timescaledb}" if facts.timescaledb else "")
     if major < POSTGRES_MIN:
@@ -110,13 +116,12 @@ def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | Non
             return
         remedy = f"To get PITR, follow the next finding. If you do not need PITR: {LOGICAL_REMEDY}"
         yield DoctorRemark(server, "backup method", DoctorVerdict.LIMIT, text, remedy)
-    yield from summarize_faults(
-        server,
-        "backups",
-        DoctorVerdict.LIMIT,
-        _backup_limits(facts, major),
-        "ready for full and incremental backups and PITR",
-    )
+    needs_programs = has_backup_key and rules and not takes_logical_backups(facts, rules)
+    ok_text = "ready for full and incremental backups and PITR"
+    for remark in summarize_faults(server, "backups", DoctorVerdict.LIMIT, _backup_limits(facts, major), ok_text):
+        # Without the programs, every backup ends with an error, and no recovery is possible.
+        is_problem = needs_programs and remark.text.startswith(_NO_PROGRAMS)
+        yield replace(remark, verdict=DoctorVerdict.PROBLEM) if is_problem else remark
 
 
 def takes_logical_backups(facts: PostgresFacts, rules: StoreStrategy) -> bool:
@@ -172,7 +177,7 @@ def _backup_limits(facts: PostgresFacts, major: int) -> Iterator[tuple[str, str]
         )
     if facts.programs != major:
         status = f"PostgreSQL {facts.programs} is installed" if facts.programs else "PostgreSQL is not installed"
-        yield f"backups cannot be verified or restored here: {status}", f"Install PostgreSQL {major} on this machine."
+        yield f"{_NO_PROGRAMS}: {status}", f"Install PostgreSQL {major} on this machine."
 
 
 def _backup_rights(facts: PostgresFacts) -> Iterator[tuple[str, str]]:

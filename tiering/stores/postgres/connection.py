@@ -124,7 +124,8 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
     (
         "53200",
         errors.StoreUnavailable,
-        f"If the server is out of shared memory, raise max_locks_per_transaction to 512. {RETRY_HINT}",
+        "If the server is out of shared memory, raise max_locks_per_transaction to 512, or to 1024 from PostgreSQL 19 "
+        f"on. {RETRY_HINT}",
     ),
     ("53400", errors.StoreUnavailable, "A configured limit of PostgreSQL was reached. Raise that limit on {}."),
     ("53", errors.StoreUnavailable, f"The server is out of connections or memory. {RETRY_HINT}"),

@@ -39,7 +39,8 @@ def default_partition_problems(connection: Connection, table: str) -> Iterator[t
     That happens if a publication would publish the new partition under its own name.
     """
     statement = """SELECT pubname FROM pg_publication p JOIN pg_publication_rel ON prpubid = p.oid
-                   WHERE NOT pubviaroot AND prrelid IN (SELECT pg_partition_ancestors(to_regclass(%(table)s)))"""
+                   WHERE NOT pubviaroot AND NOT puballtables  -- which lists only its exceptions
+                     AND prrelid IN (SELECT pg_partition_ancestors(to_regclass(%(table)s)))"""
     if connection.server_version >= 150000:
         statement += """ UNION SELECT pubname FROM pg_publication p JOIN pg_publication_namespace ON pnpubid = p.oid
                          JOIN pg_class c ON relnamespace = pnnspid

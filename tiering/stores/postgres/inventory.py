@@ -252,12 +252,16 @@ def list_publications(connection: Connection, oids: list[int]) -> list[tuple[str
     listing = "SELECT prpubid FROM pg_publication_rel JOIN published ON prrelid = published.oid"
     if connection.server_version >= 150000:
         listing += " UNION SELECT pnpubid FROM pg_publication_namespace JOIN published ON pnnspid = relnamespace"
+    # The relations that are listed for a publication FOR ALL TABLES are its exceptions, which are never partitions.
     statement = f"""
         WITH published AS MATERIALIZED (
             SELECT oid, relnamespace FROM pg_class WHERE relpersistence = 'p'
                AND oid = ANY (%(oids)s::oid[] || ARRAY(SELECT pg_partition_ancestors(unnest(%(oids)s::oid[]))::oid)))
-        SELECT pubname, pubinsert, pubdelete FROM pg_publication
-        WHERE puballtables AND EXISTS (TABLE published) OR oid IN ({listing}) ORDER BY 1"""
+        SELECT pubname, pubinsert, pubdelete FROM pg_publication p
+        WHERE CASE WHEN NOT puballtables THEN p.oid IN ({listing})
+                   ELSE EXISTS (SELECT FROM published t WHERE coalesce(pg_partition_root(t.oid)::oid, t.oid) NOT IN (
+                                    SELECT prrelid FROM pg_publication_rel WHERE prpubid = p.oid)) END
+        ORDER BY 1"""
     return fetch(connection, statement, {"oids": oids})
 
 
