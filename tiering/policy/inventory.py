@@ -125,7 +125,9 @@ KINDS = {
     **dict.fromkeys(_TIED_KINDS, ItemKind(_OF_PARTITION)),
     # What it is
     **dict.fromkeys(("relkind v", "relkind m", "relkind f", "uses pg_foreign_server"), ItemKind(
-        _ALWAYS, "{table} is a view or a foreign table", "Tier a table that stores all of its rows itself.")),
+        _ALWAYS, "{table} is a view or a foreign table", 
+        "Tier a table that stores all of its rows itself. If Tiger Cloud has tiered chunks of a hypertable, call its "
+        "`remove_tiering_policy`, then `untier_chunk` for each of them, and then `disable_tiering`.")),
     "relkind p": ItemKind(
         _OF_PARTITION, "it has partitions of its own",
         "Replace it with an ordinary partition, or name it as the `table` of a dataset of its own."),

@@ -61,6 +61,14 @@ def test_chunks_are_copied_in_pieces_with_their_uncompressed_rows(site, hypertab
     site.assert_returns_equal()
 
 
+def test_the_copy_ignores_that_the_owner_declares_inserts_as_sorted(bars):
+    [(database,)] = bars.sql("SELECT current_database()")
+    bars.sql(f"ALTER DATABASE {database} SET timescaledb.enable_direct_compress_insert_client_sorted = on")
+    assert bars.export().code == 0
+    assert (bars.routes(), bars.count_old_rows()) == (["chunks"], 0)
+    bars.assert_returns_equal()
+
+
 def test_a_row_that_arrives_during_the_move_stays_as_a_late_row(bars):
     bars.both(LATE_ROW.format("before"))
     bars.export_until(MoveStep.VERIFY)

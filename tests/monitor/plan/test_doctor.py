@@ -21,6 +21,11 @@ HEALTHY = (
 UNHEALTHY = {
     "PostgreSQL 13": (check_postgres("pg", PostgresFacts(130014)), DoctorVerdict.PROBLEM, "version 14 or later"),
     "PostgreSQL 19": (check_postgres("pg", PostgresFacts(190000, programs=19)), DoctorVerdict.LIMIT, "version is 18"),
+    "TimescaleDB 2.30": (
+        check_postgres("pg", PostgresFacts(180001, programs=18, timescaledb="2.30.0-dev")),
+        DoctorVerdict.LIMIT,
+        "version is 2.29",
+    ),
     "MongoDB 8.2": (check_mongo("mongo", MongoFacts("8.2.1")), DoctorVerdict.LIMIT, "version is 8.0"),
     "Redis 9": (check_redis("redis", RedisFacts("Redis 9.0.0")), DoctorVerdict.LIMIT, "version is 8"),
     "hidden eviction": (

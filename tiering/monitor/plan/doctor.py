@@ -6,6 +6,7 @@ This module does no I/O, so it can be tested with the settings of managed servic
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -20,7 +21,7 @@ POSTGRES_MIN = 14
 POSTGRES_INCREMENTAL_MIN = 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
-NEWEST_TESTED = {"PostgreSQL": (18,), "MongoDB": (8, 0), "Redis": (8,), "Valkey": (9,)}
+NEWEST_TESTED = {"PostgreSQL": (18,), "TimescaleDB": (2, 29), "MongoDB": (8, 0), "Redis": (8,), "Valkey": (9,)}
 """The newest release series of each server in docs/reference/servers.md."""
 
 WAL_SENDERS_MIN = 4
@@ -91,7 +92,11 @@ def check_postgres(
             server, "version", DoctorVerdict.PROBLEM, name, f"Upgrade to version {POSTGRES_MIN} or later."
         )
         return
-    yield _check_tested(server, "PostgreSQL", (major,), name)
+    version_remark = _check_tested(server, "PostgreSQL", (major,), name)
+    if facts.timescaledb and version_remark.verdict is DoctorVerdict.OK:
+        version = tuple(map(int, re.findall(r"\d+", facts.timescaledb)))
+        version_remark = _check_tested(server, "TimescaleDB", version, name)
+    yield version_remark
     ok_text = "the server is a primary, keeps session settings, and lets Tiering's role create schemas"
     yield from summarize_faults(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), ok_text)
     if facts.encoding != "UTF8":

@@ -108,6 +108,10 @@ class CompressedCopy:
         source = sql.SQL("(SELECT {} FROM {} WHERE {}) AS source").format(
             sql.SQL(", ").join(values), union_of(names, column_list(present_names), only=False), where
         )
+        # The owner may have declared that inserted rows are sorted. Ours are not, and most of them would be lost.
+        unsorted = """SELECT set_config(name, 'off', true) FROM pg_settings
+                      WHERE name = 'timescaledb.enable_direct_compress_insert_client_sorted'"""
+        execute(connection, unsorted)
         insert = "SET LOCAL timescaledb.enable_direct_compress_insert = on; INSERT INTO {} ({}) SELECT * FROM {}"
         execute_format(connection, insert, self.table, column_list([column.name for column in columns]), source)
         record = sql.SQL('INSERT INTO {} SELECT "tiering version" FROM {} WHERE {}').format(
