@@ -29,6 +29,7 @@ from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.ranges import read_newest_range
 from tiering.backup.stores.mongo.replay import OplogReplay, ReplayRules
+from tiering.backup.stores.mongo.replayable import find_replay_obstacle
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.model.backup import BackupState, StoreName
@@ -298,6 +299,28 @@ def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: Se
             replay.apply([broken], may_be_newer=False)
     client: Client = MongoClient(into.get_secret_value())
     assert list(client["t"]["c"].find()) == [{"_id": 1, "in": {"x": 6}}, {"_id": 3}, {"_id": 2}, {"_id": 4}]
+
+
+def test_the_upgrade_of_a_time_series_collection_to_mongodb_9_is_skipped(into: SecretStr) -> None:
+    """After the upgrade, the buckets are written under the collection's own name."""
+    changes = [
+        ("c", "t.$cmd", {"create": "system.buckets.weather", "timeseries": {"timeField": "at"}}),
+        ("i", "t.system.views", {"_id": "t.weather", "viewOn": "system.buckets.weather", "pipeline": []}),
+        ("c", "t.$cmd", {"upgradeDowngradeViewlessTimeseries": "weather", "isUpgrade": True}),
+        ("i", "t.weather", {"_id": 1, "control": {"version": 2}}),
+        ("i", "t.c", {"_id": 2}),
+        ("c", "t.$cmd", {"setMultikeyMetadata": "t.c", "idxName": "tags_1"}),
+    ]
+    entries = []
+    for second, (kind, namespace, change) in enumerate(changes, 1):
+        raw = bson.encode({"op": kind, "ns": namespace, "o": change, "ts": Timestamp(second, 1), "v": 2})
+        assert find_replay_obstacle(raw) is None
+        entries.append((OplogPosition(second, 1), raw))
+    with MongoServer(into) as server:
+        replay = replay_on(server)
+        replay.apply(entries, may_be_newer=False)
+        replay.finish()
+        assert (list(replay.contents), replay.differences()) == (["t.c"], [])
 
 
 def replay_on(server: MongoServer, lifts_caps: bool = True) -> OplogReplay:

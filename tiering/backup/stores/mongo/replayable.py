@@ -11,7 +11,9 @@ from tiering.stores.mongo.server.connection import STAGING_PREFIX, UNSAVED_DATAB
 from tiering.stores.mongo.server.entries import OplogEntry, nested_operations, parse_entry
 
 TRANSACTION_COMMANDS = ("applyOps", "commitTransaction", "abortTransaction")
-IGNORED_COMMANDS = ("dbCheck", "importCollection")
+IGNORED_COMMANDS = ("dbCheck", "importCollection", "setMultikeyMetadata", "upgradeDowngradeViewlessTimeseries")
+"""The last two change only an index's internal metadata, and the format of a time series collection."""
+
 COLLECTION_COMMANDS = (
     "create", "drop", "collMod", "createIndexes", "startIndexBuild", "commitIndexBuild", "abortIndexBuild",
     "dropIndexes", "deleteIndexes",
