@@ -171,8 +171,8 @@ def check_traffic(
                 text = f"checks download {format_bytes(round(size_bytes))} a month for {traffic:.2f} {prices.currency}"
                 text += f", while storing the backups costs {storage:.2f}"
                 remedy = f"In backup_strategy.{rules.store}, write `test_restore: {schedule}`, which lowers that to"
-                remedy += f" {format_bytes(round(lower_bytes))}. If downloads are free, as in the bucket's own region,"
-                remedy += " write `download_gib: {backups: 0}` in prices."
+                remedy += f" {format_bytes(round(lower_bytes))}. If downloads are free, as in the bucket's own region"
+                remedy += " without a NAT gateway, write `download_gib: {backups: 0}` in prices."
                 yield DoctorRemark(str(rules.store), "traffic", DoctorVerdict.LIMIT, text, remedy)
                 break
 
