@@ -11,7 +11,7 @@ x-logging: &logging {driver: json-file, options: {max-size: 10m, max-file: "3"}}
 x-no-proxy: &no-proxy {http_proxy: "", https_proxy: "", HTTP_PROXY: "", HTTPS_PROXY: ""}
 
 x-redis: &redis
-  image: &redis-image redis:8.8.0
+  image: &redis-image redis:8.8
   network_mode: host # a cluster announces its nodes' addresses, which must be the same inside and outside
   command: # the umask lets the worker read the append-only files; the password stays out of the arguments
     - sh

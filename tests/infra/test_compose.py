@@ -108,7 +108,7 @@ def test_our_image_has_the_servers_that_test_restores_need() -> None:
     assert "embedded" in SERVICES["install"]["build"]["args"]["EXTRAS"]
     assert IMAGES["POSTGRES_IMAGE"].startswith(f"postgres:{ours['postgresql'].partition('.')[0]}-")
     assert ours["mongodb"].startswith(f"{IMAGES['MONGO_VERSION']}.")
-    assert SERVICES["redis-1"]["image"] == f"redis:{ours['redis-server']}"
+    assert SERVICES["redis-1"]["image"] == f"redis:{ours['redis-server'].rpartition('.')[0]}"
 
 
 def test_the_worker_sees_the_append_only_files_where_redis_has_them() -> None:

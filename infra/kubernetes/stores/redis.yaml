@@ -13,7 +13,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: redis
-          image: redis:8.8.0
+          image: redis:8.8
           # Pass the password on stdin, because other processes can read a command line.
           command:
             - sh
