@@ -22,7 +22,7 @@ from deployments import apply
 from deployments.runs import reconcile
 from deployments.runtime import bringup
 from deployments.runtime.prefect_settings import SERVER_LOOPS
-from tests.deployments.projects import PROTECTED, SETTINGS
+from tests.deployments.projects import PROTECTED, SETTINGS, TELEMETRY
 from tests.support.servers.prefect_server import serve
 from tests.support.servers.shared_prefect import (
     LOGIN,
@@ -33,7 +33,7 @@ from tests.support.servers.shared_prefect import (
     add_secret,
 )
 from tests.support.setups.flow_runs import PROJECT, environment
-from tests.support.wait import wait_until
+from tests.support.wait import run_program, wait_until
 from tiering.config.prefect_api import PrefectServer
 from tiering.embedded import Stack
 from tiering.embedded.processes import ServerCommand, spawn, stop_process
@@ -256,6 +256,37 @@ def test_a_dataset_that_was_set_in_prefect_stays_when_the_policy_loses_it(shared
     assert "archive/*s" in shared.call(project, "deploy", "--reset", "archive/*s", code=2)["error"]["subject"]
     shared.call(project, "deploy", "--reset", "archive/all")
     assert shared.deployment("archive/all")["parameters"] == {}
+
+
+def test_doctor_reports_a_policy_that_was_not_deployed_but_no_edit_in_prefect(shared, tmp_path, fresh_settings):
+    policy = tmp_path / "own.yaml"
+    variables = environment(fresh_settings) | {"TIERING_POLICIES": str(policy)}
+
+    def differences():
+        done = run_program(command_of("tiering.cli", "doctor", "--json"), tmp_path, shared.environment() | variables)
+        return [remark["text"] for remark in json.loads(done.stdout)["remarks"] if remark["topic"] == "deployments"]
+
+    policy.write_text(TELEMETRY)
+    shared.call(tmp_path, "deploy", **variables)
+    edited = shared.deployment("expire/telemetry")
+    shared.api.request("PATCH", f"/deployments/{edited['id']}", {"parameters": {"dry_run": True}})
+    shared.api.request("DELETE", f"/deployments/{edited['id']}/schedules/{edited['schedules'][0]['id']}")
+    assert differences() == []
+
+    added = "  more: {class: telemetry, time_column: ts, key: [ts], unit: 1d}\nschedules: {sweep/all: 7 3 * * *}\n"
+    policy.write_text(TELEMETRY + added)
+    datasets, schedules = sorted(differences(), key=lambda text: text.partition(": ")[2])
+    assert datasets.endswith("more: deployed with other datasets or data classes than the policy has")
+    assert schedules == "sweep/all: deployed with other schedules or parameters than the policy has"
+
+    policy.write_text(TELEMETRY.replace("telemetry", "sensors"))
+    assert {
+        "expire/sensors, hot-to-warm/sensors, warm-to-cold/sensors: in the policy, but not deployed",
+        "expire/telemetry, hot-to-warm/telemetry, warm-to-cold/telemetry: deployed, but no longer in the policy",
+    } <= set(differences())
+
+    shared.call(tmp_path, "deploy", **variables)
+    assert differences() == []
 
 
 def test_name_clashes_and_a_second_installation_are_refused_before_any_change(shared, project):

@@ -13,6 +13,7 @@ from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Json, actor, run_in_foreground
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory
+from tiering.cli.schedules import check_deployments
 from tiering.model.text import plural
 
 alerts_app = typer.Typer(help="List, silence, test and export alerts.", no_args_is_help=True)
@@ -32,6 +33,7 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
 
     with output.progress("checking") as advance:
         remarks = examine_installation(directory, lambda server: advance(1, server))
+        remarks += check_deployments()
     problems = [remark for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM]
     rows = [(row.server, row.topic, row.verdict, row.text, row.remedy) for row in remarks]
     headers = ["server", "check", "verdict", "finding", "remedy"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -13,7 +13,18 @@ from tiering.cli import output
 from tiering.cli.common import Json
 from tiering.launch import prefer_our_packages
 
+if TYPE_CHECKING:
+    from tiering.monitor.plan import DoctorRemark
+
 schedules_app = typer.Typer()
+
+
+def check_deployments() -> list[DoctorRemark]:
+    """Compare the deployments with the policy for `tiering doctor`, whose module may not import `deployments`."""
+    prefer_our_packages()
+    from deployments import drift
+
+    return list(drift.check_deployments())
 
 
 @schedules_app.callback(invoke_without_command=True)

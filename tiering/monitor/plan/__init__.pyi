@@ -6,6 +6,7 @@ from .dashboard import write_dashboard as write_dashboard
 from .data_map import SYMBOLS as SYMBOLS
 from .data_map import TIERS as TIERS
 from .data_map import DatasetMap as DatasetMap
+from .doctor import DoctorRemark as DoctorRemark
 from .doctor import DoctorVerdict as DoctorVerdict
 from .notices import Notification as Notification
 from .rules import write_rules as write_rules
