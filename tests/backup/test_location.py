@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from infra.make_env import KUBERNETES
 from tests.stores.objects.contract_objects import fetched, put
 from tests.support.setups.installation import Installation
 from tiering.backup import location
@@ -101,6 +102,11 @@ def test_warning_names_only_a_location_on_the_disk_of_the_data(tmp_path):
     assert not warning(tmp_path / "no stack", backup_dir=tmp_path)
     assert not warning(tmp_path, **LAKE | {"s3_url": "https://s3.example"})
     assert not warning(tmp_path, **LAKE, backup_s3_url="https://s3.example", **KEYS)
+
+    in_cluster = LAKE | {"s3_url": f"http://{KUBERNETES['s3']}"}
+    assert "a lost disk loses both" in warning(tmp_path, **in_cluster)
+    assert warning(tmp_path, **in_cluster, backup_s3_url="http://s3.tiering-stores.svc.cluster.local:8333", **KEYS)
+    assert not warning(tmp_path, **in_cluster, backup_s3_url="https://s3.example", **KEYS)
 
 
 def test_copy_keeps_times_and_skips_leases_and_what_is_there(tmp_path):

@@ -36,6 +36,9 @@ SHARED_DISK_HINT = (
 )
 """The advice that is shown when the backups are stored on the same disk as the data."""
 
+_EXAMPLE_S3_HOST = "s3.tiering-stores"
+"""The S3 server in infra/kubernetes/stores, which has one volume for all of its buckets."""
+
 _NOT_COPIED = (LEASES, ".tiering-mirror/")
 _MEMORY_BYTES = 4 << 20
 
@@ -83,6 +86,8 @@ def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) 
                 location = str(objects.root)
     elif objects.endpoint_url == settings.s3_url and _is_local_url(settings.s3_url):
         location = "this machine's object store"
+    elif _is_example_s3_url(objects.endpoint_url) and _is_example_s3_url(settings.s3_url):
+        location = "the example object store in Kubernetes"
     if not location:
         return ""
     return f"backups are in {location}, on the same disk as the data, so a lost disk loses both"
@@ -106,6 +111,10 @@ def warn_about_backup_location(env: Path, stack_dir: Path, warn: Callable[[str],
 
 def _is_local_url(url: str) -> bool:
     return is_loopback(urlsplit(url).hostname or "")
+
+
+def _is_example_s3_url(url: str) -> bool:
+    return (urlsplit(url).hostname or "").partition(".svc")[0] == _EXAMPLE_S3_HOST
 
 
 def copy_backups(
