@@ -121,6 +121,8 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
         at: Treat this as the current time. Changes are real and happen now. The time must include a time zone. It does
             not schedule the run.
     """
+    # The monitor comes first. What has stopped it, such as an invalid policy file, may also fail the other check.
+    monitor_problem = run_stage(tasks.backup.check_monitor_liveness).result
     gaps = run_stage(tasks.backup.check_archive_gaps, run_now(at), ARCHIVE_LAG_MAX).result
     if gaps:
         tasks.backup.report_gaps(gaps)
@@ -128,8 +130,8 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     for gap in gaps:
         archive = f"{gap.store}/{gap.source}"
         problems[archive] = f"{problems[archive]}; {gap.text}" if archive in problems else gap.text
-    if problem := run_stage(tasks.backup.check_monitor_liveness).result:
-        problems["monitor"] = problem
+    if monitor_problem:
+        problems["monitor"] = monitor_problem
     if problems:
         summary = f"{plural(len(gaps), 'problem')} with the WAL and oplog archives"
         return failed(FlowResult(summary, len(gaps), problems), _format_problems(problems))

@@ -171,7 +171,10 @@ def check_monitor_liveness() -> str:
     settings = load_settings()
     problem = monitor.wait_for_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
     if problem:
-        hint = "To see which processes are down, run `tiering status`. To start them, run `tiering up`."
+        hint = (
+            "To see which processes are down, run `tiering status`. To start them, run `tiering up`. In containers, "
+            "check `services`, which also archives the WAL and the oplog."
+        )
         recovery.send_notification(
             settings.notify_urls, recovery.Notice("MonitorSilent", f"{problem}. {hint}", is_good=False)
         )

@@ -17,6 +17,7 @@ from flows import verification
 from flows.backup import backup, backup_retention, log_gaps
 from flows.drill import dr_drill
 from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.servers.receivers import http_receiver
 from tests.support.setups.flow_runs import artifact, environment, failed_tasks, task_runs
 from tiering.backup.catalogue import Catalogue, mirror_to_postgres
 from tiering.backup.mongo import take as backup_mongo
@@ -170,6 +171,18 @@ def test_archive_is_checked_once_there_is_a_backup(catalogue: Catalogue, fresh_s
     assert state.is_failed()
     assert "mongodb/main: nothing has been archived since" in (state.message or "")
     assert failed_tasks(state, 2) == ["check archives"]
+
+
+@pytest.mark.slow
+def test_a_stopped_monitor_is_reported_also_without_a_policy(
+    catalogue: Catalogue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with http_receiver() as (port, posts):
+        monkeypatch.setenv("TIERING_NOTIFY_URLS", f"json://127.0.0.1:{port}/hook")
+        monkeypatch.setenv("TIERING_MONITOR_URL", f"http://127.0.0.1:{port}")  # the receiver has no metrics
+        monkeypatch.setenv("TIERING_POLICIES", "mistyped.yaml")
+        assert log_gaps(return_state=True).is_failed()
+    assert [post["title"] for post in posts] == ["MonitorSilent"]
 
 
 @pytest.mark.slow
