@@ -5,8 +5,8 @@ The package also contains the default policy file, table schemas and data qualit
 Read apply.py first, which deploys to a Prefect server. changes.py plans the changes, and ownership.py decides which
 objects on the server belong to Tiering. runtime/ has the processes that run the flows.
 
-The modules `bringup`, `engine`, `resident` and `worker` are only `python -m` entry points. Kubernetes manifests and
-work pools contain these names, and running processes are recognized by them.
+The modules `bringup`, `engine`, `health`, `resident` and `worker` are only `python -m` entry points. Kubernetes
+manifests and work pools contain these names, and running processes are recognized by them.
 """
 
 import pkgutil

@@ -1,8 +1,9 @@
 """`python -m deployments.pool`: wait until `deployments.apply` has created the work pool, and print its name.
 
-A container's Prefect worker waits in this way because it may start before the installation job has run. If the worker
-created the pool itself, the pool would not be marked as Tiering's. The worker must not poll another project's pool
-named `local` either. After a recovery, the worker must not pick up the runs of deployments that users had paused.
+A container's Prefect worker waits in this way because it may start before the Prefect server or the installation job.
+If the worker created the pool itself, the pool would not be marked as Tiering's. The worker must not poll another
+project's pool named `local` either. After a recovery, the worker must not pick up the runs of deployments that users
+had paused.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import time
 from deployments.ownership import choose_pool
 from deployments.pauses import PauseKeeper
 from deployments.runtime.restart import log_to_stderr
-from tiering.errors import NotFound, TieringError
+from tiering.errors import NotFound, StoreUnavailable, TieringError
 from tiering.settings import read_variables, require_prefect_server
 
 POLL_SECONDS = 3.0
@@ -24,28 +25,33 @@ def wait_for_pool() -> str:
 
     Raises:
         NotFound: it does not exist after WAIT_SECONDS_MAX.
+        StoreUnavailable: the server still does not respond by then.
     """
     lines, exported = read_variables()
     configured_pool = (lines | exported).get("TIERING_PREFECT_POOL")
     server = require_prefect_server()
-    is_first = True
+    reported = ""
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while True:
-        pools = server.read_all("work_pools")
-        name = configured_pool or choose_pool(pools, server.read_all("deployments"), if_unused=True)
-        if any(pool["name"] == name for pool in pools):
-            return name
-        if time.monotonic() > deadline:
-            cause = f"the pool still does not exist after {WAIT_SECONDS_MAX / 60:.0f} minutes"
-            raise NotFound(
-                "wait for the work pool",
-                name,
-                cause,
-                "Read the log of the installation job, which should have created the pool.",
-            )
-        if is_first:
-            log_to_stderr(f"waiting for the installation job or `tiering deploy` to create the work pool {name}")
-        is_first = False
+        is_late = time.monotonic() > deadline
+        try:
+            pools = server.read_all("work_pools")
+            name = configured_pool or choose_pool(pools, server.read_all("deployments"), if_unused=True)
+        except StoreUnavailable as exc:
+            if is_late:
+                raise
+            awaited = f"Prefect at {server.address}: {exc.cause}"
+        else:
+            if any(pool["name"] == name for pool in pools):
+                return name
+            if is_late:
+                cause = f"the pool still does not exist after {WAIT_SECONDS_MAX / 60:.0f} minutes"
+                hint = "Read the log of the installation job, which should have created the pool."
+                raise NotFound("wait for the work pool", name, cause, hint)
+            awaited = f"the installation job or `tiering deploy` to create the work pool {name}"
+        if awaited != reported:
+            log_to_stderr(f"waiting for {awaited}")
+        reported = awaited
         time.sleep(POLL_SECONDS)
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import closing
 
-from prefect.settings import get_current_settings
-
 from tiering.config.prefect_api import UNFINISHED, URL, VARIABLES, Entry, PrefectServer, read_mark
 from tiering.errors import SettingsError
 
@@ -24,6 +22,9 @@ def current_server() -> PrefectServer:
     Raises:
         SettingsError: there is none.
     """
+    # Not at the top: importing Prefect takes seconds, and a stopping container has few left to end its runs.
+    from prefect.settings import get_current_settings
+
     variables = get_current_settings().to_environment_variables(exclude_unset=True)
     if not variables.get(URL):
         raise SettingsError(
@@ -69,7 +70,7 @@ def _end_abandoned(server: PrefectServer, deployments: Collection[Entry], runs: 
     """
     # A paused run waits in its process, so nothing would act on its approval. A suspended one gets a new process.
     runs = [run for run in runs if not run["state"]["state_details"].get("pause_reschedule")]
-    count = mark_crashed(server, runs, "The worker exited before the run finished; detected at startup.")
+    count = mark_crashed(server, runs, "The worker exited before the run finished.")
     backup_ids = {entry["id"] for entry in deployments if entry["entrypoint"] in REPEATED_FLOWS and not entry["paused"]}
     for run in runs:
         # The new run is not `auto_scheduled`, so a backup that kills its worker is repeated only once.

@@ -29,6 +29,8 @@ x-redis: &redis
   restart: unless-stopped
   logging: *logging
 
+x-health: &health {interval: 60s, timeout: 60s, retries: 2, start_period: 2m} # each check costs a CPU second
+
 x-app: &app
   image: tiering:${TIERING_VERSION:-0.8.0}
   profiles: [app]
@@ -348,15 +350,17 @@ services:
 
   worker:
     <<: *app
-    command: [python, -m, deployments.worker, --limit, "4"]
+    command: [python, -m, deployments.worker, --limit, "4", --check-settings]
+    healthcheck: {<<: *health, test: [CMD, python, -m, deployments.health, worker]}
     depends_on: {install: {condition: service_completed_successfully}}
     restart: unless-stopped
     init: true
-    stop_grace_period: 30s
+    stop_grace_period: 2m # it ends its runs in Prefect
 
   services: # the monitor, the WAL and oplog archivers and the heartbeat; SERVICES replaces the list
     <<: *app
     command: [sh, -c, exec python -m deployments.resident --home /tmp/prefect $$SERVICES]
+    healthcheck: {<<: *health, test: [CMD, python, -m, deployments.health, services]}
     depends_on: {install: {condition: service_completed_successfully}}
     restart: unless-stopped
     init: true

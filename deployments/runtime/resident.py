@@ -45,12 +45,14 @@ class ForkServer:
         listener: The socket on which requests for flow runs arrive, or None if forking is unavailable.
         services: The names of the background services to run, from `services.NAMES`.
         logs: The directory for the services' logs, or None to log to stderr.
+        home: The directory for the services' statuses, if there is none for logs.
     """
 
-    def __init__(self, listener: socket.socket | None, services: Sequence[str], logs: Path | None) -> None:
+    def __init__(self, listener: socket.socket | None, services: Sequence[str], logs: Path | None, home: Path) -> None:
         self._listener = listener
         self._services = services
         self._logs = logs
+        self._home = home
         self._is_stopping = False
         self._services_pid = self._services_exit_code = 0
         self._signals, self._wakeup = socket.socketpair()
@@ -90,7 +92,7 @@ class ForkServer:
 
     def _run_services(self, parent: int) -> int:
         forks.exit_with_parent(parent, signal.SIGTERM)
-        return run_services(self._services, self._logs)
+        return run_services(self._services, self._logs, self._home)
 
     def _serve_for(self, seconds: float) -> bool:
         """Accept flow runs for `seconds`, and return whether a stop was requested."""
@@ -160,10 +162,10 @@ def main() -> int:
     if options.services_of is not None:
         watch_parent(options.services_of, signal.SIGTERM)
         forks.preload()  # before the threads start: concurrent imports of one package can deadlock
-        return run_services(options.services, options.logs)
+        return run_services(options.services, options.logs, options.home)
     options.home.mkdir(mode=0o700, parents=True, exist_ok=True)
     listener = None if options.listener is None else socket.socket(fileno=options.listener)
     if listener is None and has_fork_server():
         listener = forks.listen(options.home)
-    ForkServer(listener, options.services, options.logs).run()
+    ForkServer(listener, options.services, options.logs, options.home).run()
     return 0

@@ -1,4 +1,4 @@
-"""Read and write services.json, in the log directory, which tells `tiering up` which services are ready."""
+"""Read and write services.json, which tells `tiering up` and a container's probe which services are ready."""
 
 from __future__ import annotations
 

@@ -83,15 +83,18 @@ def _make_oplog_service(log: Reporter, source: str) -> Service:
     return OplogArchiveService(log, source or None)
 
 
-def run_services(names: Sequence[str], logs: Path | None) -> int:
-    """Run services until SIGTERM or SIGINT. A service that does not stop in time is abandoned."""
+def run_services(names: Sequence[str], logs: Path | None, home: Path | None = None) -> int:
+    """Run services until SIGTERM or SIGINT. A service that does not stop in time is abandoned.
+
+    Their statuses are written to the directory `logs`. A container has none, and its probe reads them from `home`.
+    """
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     services = [SupervisedService(name, make_service, logs and logs / f"{name}.log") for name in names]
     threads = [threading.Thread(target=service.run, args=(stop,), daemon=True) for service in services]
-    if logs:
-        threads.append(threading.Thread(target=_publish_statuses, args=(services, logs, stop), daemon=True))
+    if status_dir := logs or home:
+        threads.append(threading.Thread(target=_publish_statuses, args=(services, status_dir, stop), daemon=True))
     for thread in threads:
         thread.start()
     release_memory_periodically()

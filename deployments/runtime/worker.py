@@ -6,6 +6,10 @@ it is restarted; until then, flow runs start as plain processes. If the fork ser
 
 If `--limit` is given without `--work-queue`, a second worker is started for backups only, so that other runs cannot
 block them.
+
+With `--check-settings`, the command exits at once if the settings or the policy file are invalid. Such a worker would
+take runs from the healthy workers, and fail them. When the worker exits, its unfinished runs are marked as Crashed, and
+scheduled backups among them are started again.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ import functools
 import itertools
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -23,6 +28,7 @@ from pathlib import Path
 from deployments.runtime import backup_queue
 from deployments.runtime.engine import SOCKET, exit_like_child, has_fork_server
 from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
+from deployments.runtime.worker_record import WorkerRecord, find_prefect_home
 from tiering.config.proxies import exempt_own_servers
 from tiering.launch import command_of
 from tiering.process.waiting import wait_while
@@ -32,12 +38,13 @@ FORK_SERVER = "fork server"
 WORKER = "worker"
 BACKUP_WORKER = "worker for backups"
 START = ("deployments.engine", "worker", "start")
+CHECK_SETTINGS = "--check-settings"
 SOCKET_SECONDS_MAX = 120.0
 STOP_SECONDS_MAX = 20.0
 RESTART_DELAYS = (DELAY_SECONDS, 10.0)
 """The shortest and longest delay before restarting a process.
 
-Both are short, because signals are not handled during the delay and a container has only 30 s to stop.
+Both are short, because signals are not handled during the delay and a container has little time to stop.
 """
 
 
@@ -74,20 +81,33 @@ def read_option(*names: str) -> str | None:
     return None
 
 
-def start_missing(pids: dict[str, int]) -> None:
+def name_workers() -> dict[str, str]:
+    """Choose names that no other container has, so that a run's label tells which worker has taken it.
+
+    The host name is not enough, because containers in the host's network share it.
+    """
+    name = f"tiering-{socket.gethostname()}-{os.urandom(4).hex()}"
+    names = {BACKUP_WORKER: f"{name}-backups"}
+    return names if read_option("--name", "-n") else {WORKER: name, **names}
+
+
+def start_missing(pids: dict[str, int], names: Mapping[str, str]) -> None:
     """Start the processes that are not in `pids`, and add them."""
     if FORK_SERVER not in pids and has_fork_server():
         pids[FORK_SERVER] = start_fork_server()
     if WORKER not in pids:
-        pids[WORKER] = spawn(*START, "--type", "process", *sys.argv[1:])
+        name_option = ("--name", names[WORKER]) if WORKER in names else ()
+        pids[WORKER] = spawn(*START, "--type", "process", *name_option, *sys.argv[1:])
     if BACKUP_WORKER not in pids and read_option("--limit", "-l") and not read_option("--work-queue", "-q"):
-        options = ("--pool", read_option("--pool", "-p") or "", *backup_queue.WORKER_OPTIONS)
-        pids[BACKUP_WORKER] = spawn(*START, *options, variables=backup_queue.WORKER_VARIABLES)
+        options = ("--pool", read_option("--pool", "-p") or "", "--name", names[BACKUP_WORKER])
+        pids[BACKUP_WORKER] = spawn(
+            *START, *options, *backup_queue.WORKER_OPTIONS, variables=backup_queue.WORKER_VARIABLES
+        )
 
 
-def supervise(pids: dict[str, int]) -> str:
+def supervise(pids: dict[str, int], names: Mapping[str, str]) -> str:
     """Forward signals to the worker and reap children, orphans included, until one of our processes exits."""
-    start_missing(pids)
+    start_missing(pids, names)
     while True:
         pid, status = os.waitpid(-1, os.WNOHANG)
         for name in [name for name in pids if pids[name] == pid]:
@@ -96,6 +116,8 @@ def supervise(pids: dict[str, int]) -> str:
                 return f"the {name} exited with {os.waitstatus_to_exitcode(status)}"
             for other_pid in reversed(pids.values()):
                 stop(other_pid)
+            # Only now are the runs dead. A name that the user chose is left out, because live workers may share it.
+            os.waitpid(spawn("deployments.runtime.abandoned", *names.values()), 0)
             exit_like_child(os.waitstatus_to_exitcode(status))
         if not pid and (number := signal.sigwait(HANDLED)) != signal.SIGCHLD:
             os.kill(pids[WORKER], number)
@@ -109,11 +131,11 @@ def stop(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def find_pool() -> str:
-    """Wait for Tiering's work pool to exist, and return its name. A subprocess does this, to save memory here."""
+def run_or_exit(*module: str) -> str:
+    """Run one of our modules in a subprocess, to save memory here. Return its output, or exit if it fails."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit(1))
-    result = subprocess.run(command_of("deployments.pool"), stdout=subprocess.PIPE, text=True, check=False)
+    result = subprocess.run(command_of(*module), stdout=subprocess.PIPE, text=True, check=False)
     if result.returncode:
         sys.exit(result.returncode)
     return result.stdout.strip()
@@ -122,8 +144,15 @@ def find_pool() -> str:
 def main() -> None:
     """Run the worker and its fork server until the worker exits."""
     exempt_own_servers()
+    prefect_home = find_prefect_home()
+    WorkerRecord.remove(prefect_home)
+    if CHECK_SETTINGS in sys.argv:
+        sys.argv.remove(CHECK_SETTINGS)
+        run_or_exit("deployments.health", "settings")
     if read_option("--pool", "-p") is None:
-        sys.argv += ["--pool", find_pool()]
+        sys.argv += ["--pool", run_or_exit("deployments.pool")]
+    names = name_workers()
+    WorkerRecord(read_option("--name", "-n") or names[WORKER], read_option("--pool", "-p") or "").write(prefect_home)
     # Blocked and then taken with sigwait, because PID 1 of a container ignores signals that have no handler.
     signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
-    keep_running(functools.partial(supervise, {}), time.sleep, delays=RESTART_DELAYS)
+    keep_running(functools.partial(supervise, {}, names), time.sleep, delays=RESTART_DELAYS)
