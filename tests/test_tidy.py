@@ -161,6 +161,7 @@ EXCEPTIONS = {
         "start_fork_server",
     ): "standard library only, as engine.py: where the socket is",
     ("environment", "deployments/runtime/worker_record.py", "find_prefect_home"): "standard library only, as worker.py",
+    ("environment", "deployments/runtime/unit_status.py", "take_notify_socket"): "systemd's own variable",
     ("environment", "deployments/runtime/forks.py", "_run_request"): "becomes what the worker gave the run",
     ("destroys", "tiering/process/files.py", "replace_file"): "its own half-written file",
     ("swallows", "deployments/runtime/forks.py", "preload"): "logged; each run tells by itself what is wrong",

@@ -17,6 +17,7 @@ from deployments.runtime.bringup import MANUAL_COMMANDS, list_manual_services
 from tiering.backup import sources_of
 from tiering.embedded import inherited_environment
 from tiering.errors import BadArgument, SettingsError
+from tiering.launch import command_of
 from tiering.model.backup import StoreName
 from tiering.settings import load_settings, read_variables
 
@@ -33,12 +34,12 @@ RequiresMountsFor={mounts}
 StartLimitIntervalSec=0
 
 [Service]
-Type=exec
+{start}
 User={user}
 WorkingDirectory={project}
 Environment={path}
 EnvironmentFile={environment_file}
-ExecStart={command}
+ExecStart={command}{after_stop}
 Restart=on-failure
 RestartSec=15
 # Only the main process gets SIGTERM; `up` stops the workers before their databases. 130: stopped during startup.
@@ -52,6 +53,11 @@ LimitNOFILE=65536
 [Install]
 WantedBy=multi-user.target
 """
+
+MAIN_START = """\
+# `systemctl start` waits for `up`, and fails if that fails. `up` bounds its own waits.
+Type=notify
+TimeoutStartSec=infinity"""
 
 
 def write_current_units(directory: Path) -> tuple[dict[str, str], list[str]]:
@@ -126,7 +132,11 @@ def write_unit(
             cause = "the path has a control character, or ends with a space or a backslash"
             raise BadArgument("write a systemd unit for", repr(text), cause, "Use another directory.")
     arguments = ["-P", "-m", "tiering.cli", *(command or ["up", "--foreground", "--dir", str(stack_dir)])]
+    on_stop = command_of("deployments.runtime.unit_status", str(stack_dir))[1:]
     return UNIT.format(
+        start="Type=exec" if command else MAIN_START,
+        # The monitor reports a stopped archiver, but nothing reports the unit in which the monitor runs.
+        after_stop="" if command else f"\nExecStopPost={_join_command(python, on_stop)}",
         description=" ".join(["Tiering", *command]),
         wants=" ".join(["network-online.target", *wants]),
         mounts=f"{_quote(str(project))} {_quote(str(stack_dir))}",
@@ -134,8 +144,12 @@ def write_unit(
         project=str(project).replace("%", "%%"),
         path=_quote(f"PATH={path}"),
         environment_file=ENVIRONMENT_FILE if needs_variables else f"-{ENVIRONMENT_FILE}",
-        command=" ".join([_quote(python), *(_quote(word).replace("$", "$$") for word in arguments)]),
+        command=_join_command(python, arguments),
     )
+
+
+def _join_command(python: str, arguments: Sequence[str]) -> str:
+    return " ".join([_quote(python), *(_quote(word).replace("$", "$$") for word in arguments)])
 
 
 def _quote(word: str) -> str:

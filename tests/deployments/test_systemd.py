@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from deployments.runtime.systemd import save_units, write_unit
 from tests.support.difficult import TEXTS, covers
+from tests.support.servers.receivers import http_receiver
 from tests.support.setups.installation import Installation
 from tests.support.wait import run_program
 from tiering.errors import BadArgument
@@ -88,3 +90,17 @@ def test_systemd_accepts_the_unit_of_a_project_with_an_awkward_name(tmp_path):
     (tmp_path / "tiering.service").write_text(print_unit(project)[0])
     done = run_program(["systemd-analyze", "verify", tmp_path / "tiering.service"])
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
+@pytest.mark.slow
+def test_a_failed_unit_notifies_once_although_its_settings_are_invalid(tmp_path):
+    unit, _ = print_unit(tmp_path)
+    after_stop = shlex.split(re.search("ExecStopPost=(.*)", unit)[1])
+    with http_receiver() as (port, posts):
+        (tmp_path / ".env").write_text(f"TIERING_NOTIFY_URLS=json://127.0.0.1:{port}/\nTIERING_FAN_OUT=many\n")
+        counts = []
+        for result in ("success", "exit-code", "exit-code", "success", "signal"):
+            assert run_program(after_stop, tmp_path, {"SERVICE_RESULT": result}).returncode == 0
+            counts.append(len(posts))
+    assert counts == [0, 1, 1, 1, 2]
+    assert (posts[0]["title"], "journalctl -u tiering" in posts[0]["message"]) == ("MonitorSilent", True)

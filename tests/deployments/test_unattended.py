@@ -256,7 +256,11 @@ def kill_and_await_restart(site, *names):
 
 @pytest.mark.slow
 def test_the_supervisor_restarts_what_dies_but_not_what_was_stopped(site):
-    with supervised(site) as (_, log):
+    address = f"tiering-test-{os.getpid()}"
+    systemd = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    systemd.bind(f"\0{address}")
+    with systemd, supervised(site, NOTIFY_SOCKET=f"@{address}") as (_, log):
+        assert systemd.recv(100, socket.MSG_DONTWAIT) == b"READY=1"
         assert "already running" in site.run("up", "--foreground", code=1).stderr
         kill_and_await_restart(site, "postgres", bringup.BACKUP_WORKER, bringup.FORK_SERVER)
         site.ok("status", "--check")

@@ -66,8 +66,9 @@ def up(
         tiering up
         tiering up --foreground
     """
-    from deployments.runtime import startup
+    from deployments.runtime import startup, unit_status
 
+    notify_socket = unit_status.take_notify_socket()
     if foreground:
         from deployments.runtime import supervisor
 
@@ -90,6 +91,7 @@ def up(
         sys.stdout.flush()
         from deployments.runtime import supervisor
 
+        unit_status.report_ready(notify_socket)
         supervisor.Supervisor(directory).run()
 
 
