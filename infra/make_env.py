@@ -43,6 +43,10 @@ MONGO_PORTS_BESIDE_PLATFORM = ("27019", "27020")
 
 CHECKOUT = Path(__file__).absolute().parents[1]
 POLICY = "deployments/policies.yaml"
+POLICY_COMPONENT = "infra/kubernetes/policy"
+POLICY_MOUNTS = ("/app/own-policy/", "/app/policy/")
+"""Where pods see a policy from a ConfigMap: with the component, and with the user's own patch up to release 0.7.0."""
+
 LOCATION_NAMES = ("TIERING_BACKUP_DIR", "TIERING_BACKUP_S3_URL", "TIERING_BACKUP_BUCKET")
 BACKUP_LOCATION = (*LOCATION_NAMES, "TIERING_BACKUP_S3_")
 
@@ -149,7 +153,7 @@ def read_backup() -> tuple[dict[str, str], dict[str, bytes]]:
     return saved["variables"], {name: base64.b64decode(data) for name, data in saved["files"].items()}
 
 
-def recover_lines(new_lines: dict[str, str]) -> dict[str, str]:
+def recover_lines(new_lines: dict[str, str], is_kubernetes: bool) -> dict[str, str]:
     """Restore the policy files into the checkout, and return the lost installation's variables."""
     kit = read_recovery_kit()
     saved, files = read_backup()
@@ -163,9 +167,41 @@ def recover_lines(new_lines: dict[str, str]) -> dict[str, str]:
         lines = dict(saved)
     if not os.path.isdir(lines.get("TIERING_SCRATCH_DIR", "/")):
         print(f"TIERING_SCRATCH_DIR is left out, because this host has no {lines.pop('TIERING_SCRATCH_DIR')}")
+    if is_kubernetes and lines.get("TIERING_POLICIES", "").startswith(POLICY_MOUNTS):
+        files = move_into_component(files)
+        # With this line the pods fail if the component is left out, instead of using the policy in the image.
+        lines["TIERING_POLICIES"] = f"{POLICY_MOUNTS[0]}policies.yaml"
     for name, data in files.items():
         restore_file(name, data)
     return lines | kit
+
+
+def move_into_component(files: dict[str, bytes]) -> dict[str, bytes]:
+    """Move the policy and the files beside it into the component `policy`, and add the edits that enable it."""
+    moved = {}
+    names = []
+    for path, data in files.items():
+        directory, name = os.path.split(path)
+        if directory == os.path.dirname(POLICY) and name != "automations.yaml":
+            names.append(name)
+            moved[f"{POLICY_COMPONENT}/{name}"] = data
+        else:
+            moved[path] = data
+
+    component = f"{POLICY_COMPONENT}/kustomization.yaml"
+    text = (CHECKOUT / component).read_text(encoding="utf-8")
+    text = re.sub(r"(?m)^( +files:).*(\n +- .*)*", lambda found: f"{found[1]} {json.dumps(sorted(names))}", text)
+    moved[component] = text.encode()
+
+    root = "infra/kubernetes/kustomization.yaml"
+    text = (CHECKOUT / root).read_text(encoding="utf-8")
+    if not re.search(r"(?m)^(components:.*\bpolicy\b| *- policy\b)", text):
+        text, count = re.subn(r"(?m)^components: \[", "components: [policy, ", text)
+        if count:
+            moved[root] = text.encode()
+        else:
+            print(f"add `policy` to the components in {root}")
+    return moved
 
 
 def restore_file(name: str, data: bytes) -> None:
@@ -212,7 +248,7 @@ def main() -> int:
 
     lines = make_lines(KUBERNETES) if options.kubernetes else IMAGES | (options.platform or make_lines(COMPOSE))
     if options.from_backup:
-        lines = recover_lines(lines)
+        lines = recover_lines(lines, options.kubernetes)
     if not options.kubernetes:  # kubectl would keep the quotes
         lines = {name: quote_for_compose(value) for name, value in lines.items()}
     with open(os.open(options.file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as opened:

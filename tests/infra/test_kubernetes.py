@@ -19,13 +19,14 @@ import yaml
 from kubernetes_validate import utils as schemas
 
 from infra.kubernetes.exports.start import describe_pool
+from infra.make_env import move_into_component
 from tests.infra.checkers import INFRA, planted, run
 from tests.infra.manifests import MANIFESTS, documents
 
 ROOT = INFRA.parent
 OPERATORS = {"Cluster", "Database", "MongoDBCommunity"}
 """The operators' custom resources, for which no linter has schemas."""
-COMPONENTS = ("prefect", "monitoring", "exports", "regions", "lake-service", "operators")
+COMPONENTS = ("policy", "prefect", "monitoring", "exports", "regions", "lake-service", "operators")
 FAULTS = {
     "kustomization.yaml": ("resources: [base]", "resources: [bass]"),
     "base/kustomization.yaml": ("worker.yaml", "workers.yaml"),
@@ -37,8 +38,9 @@ FAULTS = {
     "base/services.yaml": ("readOnlyRootFilesystem", "readOnlyRoot"),
     "prefect/kustomization.yaml": ("kind: Component", "kind: Part"),
     "prefect/server.yaml": ("containerPort: 4200", "containerPort: http"),
-    "monitoring/kustomization.yaml": ("metadata: {name: worker}", "metadata: {name: workers}"),
-    "monitoring/monitor.yaml": ("containerPort: 9464", "containerPort: monitor"),
+    "base/monitor.yaml": ("port: 9464", "port: monitor"),
+    "policy/kustomization.yaml": ("[policies.yaml]", "[policy.yaml]"),
+    "monitoring/kustomization.yaml": ("metadata: {name: prometheus}", "metadata: {name: prometheos}"),
     "monitoring/server.yaml": ("persistentVolumeClaim:", "persistentVolume:"),
     "exports/kustomization.yaml": ("start.py", "begin.py"),
     "exports/export.yaml": ("accessModes", "modes"),
@@ -66,6 +68,7 @@ def copied(directory: Path) -> Path:
     for folder in ("kubernetes", "prometheus", "grafana"):
         shutil.copytree(INFRA / folder, directory / folder)
     copy = directory / "kubernetes"
+    shutil.copy(ROOT / "deployments" / "policies.yaml", copy / "policy")
     planted(MANIFESTS / "kustomization.yaml", "components: [prefect]", f"components: [{', '.join(COMPONENTS)}]", copy)
     return copy
 
@@ -196,6 +199,40 @@ def test_a_recovery_stops_everything_that_writes_and_starts_a_restricted_pod(tmp
         assert validate(yaml.safe_dump(resource)) == ""
 
 
+@pytest.mark.slow
+def test_every_pod_gets_the_policy_although_its_component_comes_first(tmp_path: Path) -> None:
+    copy = copied(tmp_path)
+    planted(copy / "kustomization.yaml", "operators]", "operators, recovery]", copy)
+    resources = list(yaml.safe_load_all(run("kubectl", "kustomize", copy).stdout))
+    [policy] = [resource for resource in resources if "policies.yaml" in resource.get("data", {})]
+    source = {"name": policy["metadata"]["name"], "optional": True}
+    variable = {"name": "TIERING_POLICIES", "valueFrom": {"configMapKeyRef": source | {"key": "TIERING_POLICIES"}}}
+    mount = {"name": "own-policy", "mountPath": policy["data"]["TIERING_POLICIES"].removesuffix("/policies.yaml")}
+    readers = []
+    for resource in resources:
+        pod = resource.get("spec", resource).get("template", {}).get("spec")
+        if pod and "envFrom" in pod["containers"][0]:
+            readers.append(resource["metadata"]["name"])
+            assert variable in pod["containers"][0]["env"]
+            assert mount in pod["containers"][0]["volumeMounts"]
+            assert {"name": "own-policy", "configMap": source} in pod["volumes"]
+    assert sorted(readers) == ["export", "guard", "recovery", "services", "worker"]
+
+
+@pytest.mark.slow
+def test_a_restored_policy_and_its_files_are_in_the_component(tmp_path: Path) -> None:
+    saved = {"deployments/policies.yaml": b"{}", "deployments/orders.sql": b"", "deployments/automations.yaml": b""}
+    restored = move_into_component(saved | {"prefect.yaml": b""})
+    assert {"prefect.yaml", "deployments/automations.yaml"} <= restored.keys()
+    shutil.copytree(MANIFESTS, tmp_path / "infra/kubernetes")
+    for name, data in restored.items():
+        if name.startswith("infra/"):
+            (tmp_path / name).write_bytes(data)
+    resources = yaml.safe_load_all(run("kubectl", "kustomize", tmp_path / "infra/kubernetes").stdout)
+    [files] = [resource["data"] for resource in resources if resource["kind"] == "ConfigMap"]
+    assert files.keys() == {"TIERING_POLICIES", "policies.yaml", "orders.sql"}
+
+
 def test_the_ui_calls_the_api_at_the_address_that_the_browser_used() -> None:
     [server] = [document for document in documents("prefect") if document["kind"] == "Deployment"]
     [container] = server["spec"]["template"]["spec"]["containers"]
@@ -265,7 +302,7 @@ def test_references_in_manifests_resolve(built: list[dict[str, Any]]) -> None:
     files = {one["metadata"]["name"]: one["data"].keys() for one in built if one["kind"] == "ConfigMap"}
     pods = [one["spec"]["template"] for one in built if one["kind"] == "Deployment"]
     mounted = [volume["configMap"] for pod in pods for volume in pod["spec"]["volumes"] if "configMap" in volume]
-    assert len(mounted) == 4
+    assert len(mounted) == 7
     assert all(item["key"] in files[one["name"]] for one in mounted for item in one.get("items", []))
     ports = {
         (pod["metadata"]["labels"]["app.kubernetes.io/name"], port["name"])
@@ -314,5 +351,5 @@ def test_generated_env_has_the_services_and_secrets_that_pods_need(tmp_path: Pat
 def test_flow_runs_have_a_writable_volume_claim_as_scratch_space(name: str) -> None:
     resource = next(yaml.safe_load_all((INFRA / "kubernetes" / name).read_text()))
     pod = resource.get("spec", resource)["template"]["spec"]
-    assert [volume.keys() for volume in pod["volumes"]] == [{"name", "ephemeral"}]
+    assert [volume.keys() for volume in pod["volumes"] if volume["name"] == "scratch"] == [{"name", "ephemeral"}]
     assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]

@@ -43,6 +43,8 @@ FIND_PROGRAMS = "$(tiering servers install | tail -n 1)"
 NOT_RUN = {
     "pip install": "it needs a package index; `make installed` tests the wheel",
     "kubectl": "it needs a cluster; tests/infra/test_kubernetes_recovery.py runs what it executes in the pod",
+    "while kubectl": "it needs a cluster",
+    "infra/kubernetes/apply.sh": "it needs a cluster",
 }
 """The beginnings of commands that no test runs, and why."""
 

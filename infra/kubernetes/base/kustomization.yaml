@@ -3,4 +3,4 @@ kind: Kustomization
 namespace: tiering
 labels:
   - {pairs: {app.kubernetes.io/part-of: tiering}, includeTemplates: true}
-resources: [namespace.yaml, account.yaml, network.yaml, install.yaml, worker.yaml, services.yaml]
+resources: [namespace.yaml, account.yaml, network.yaml, install.yaml, worker.yaml, services.yaml, monitor.yaml]

@@ -9,14 +9,22 @@ import json
 import os
 import ssl
 import subprocess
+import sys
+import time
 import urllib.request
 from pathlib import Path
 from typing import Any
 
+from tiering.errors import StoreUnavailable
+from tiering.settings import require_prefect_server
+
 POOL = "exports"
 TEMPLATE = "export"
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-KEPT_SECONDS = 86400
+POLL_SECONDS = 3.0
+WAIT_SECONDS_MAX = 600.0
+KEPT_SECONDS = 300
+"""How long a finished Job stays. Its volume lasts as long as its pod, and Prefect has the logs."""
 
 
 def read_template() -> dict[str, Any]:
@@ -58,8 +66,24 @@ def describe_pool(found: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def wait_for_prefect() -> None:
+    """Wait until the server responds, because it starts at the same time. After WAIT_SECONDS_MAX, the pod restarts."""
+    server = require_prefect_server()
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    while True:
+        try:
+            server.check()
+        except StoreUnavailable as exc:
+            if time.monotonic() > deadline:
+                sys.exit(str(exc))
+            time.sleep(POLL_SECONDS)
+        else:
+            return
+
+
 def main() -> None:
-    """Create or update the pool and start the worker. If Prefect is not up yet, this fails and the pod restarts."""
+    """Create or update the pool, and start the worker."""
+    wait_for_prefect()
     file = Path("/tmp/exports.json")
     file.write_text(json.dumps(describe_pool(read_template())))
     pools = ["prefect", "--no-prompt", "work-pool"]
@@ -67,7 +91,7 @@ def main() -> None:
     # Not `create --overwrite`: that would reset a pause or concurrency limit set in the UI.
     if subprocess.run([*pools, "update", POOL, *template], check=False).returncode:
         subprocess.run([*pools, "create", POOL, "--type", "kubernetes", *template], check=True)
-    os.execvp("prefect", ["prefect", "worker", "start", "--type", "kubernetes", "--pool", POOL])
+    os.execvp("prefect", ["prefect", "worker", "start", "--type", "kubernetes", "--pool", POOL, "--with-healthcheck"])
 
 
 if __name__ == "__main__":

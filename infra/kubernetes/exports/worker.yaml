@@ -31,6 +31,9 @@ spec:
             - name: PREFECT_INTEGRATIONS_KUBERNETES_OBSERVER_NAMESPACES
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: PREFECT_API_SSL_CERT_FILE, value: /etc/ssl/certs/ca-certificates.crt}
+            - name: TIERING_POLICIES # unused, but a changed policy must restart this pod, which copies the template
+              valueFrom: {configMapKeyRef: {name: own-policy, key: TIERING_POLICIES, optional: true}}
+          readinessProbe: {httpGet: {path: /health, port: 8080}, timeoutSeconds: 10} # fails if it stops polling
           resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 1Gi}}
           securityContext:
             allowPrivilegeEscalation: false

@@ -2,6 +2,7 @@ apiVersion: v1
 kind: Service
 metadata: {name: lake-service}
 spec:
+  publishNotReadyAddresses: true # the pod is not ready while any of its services fails, but the others still work
   selector: {app.kubernetes.io/name: services}
   ports: [{name: lake-service, port: 5445, targetPort: lake-service}]
 ---

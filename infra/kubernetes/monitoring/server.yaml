@@ -78,20 +78,3 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: grafana}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
----
-apiVersion: v1
-kind: Service
-metadata: {name: monitor}
-spec:
-  selector: {app.kubernetes.io/name: services}
-  ports: [{name: monitor, port: 9464, targetPort: monitor}]
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata: {name: monitor-for-those-who-ask}
-spec:
-  podSelector: {matchLabels: {app.kubernetes.io/name: services}}
-  policyTypes: [Ingress]
-  ingress:
-    - from: [{podSelector: {matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [monitoring, worker]}]}}]
-      ports: [{port: monitor}]

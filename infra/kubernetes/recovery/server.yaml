@@ -25,6 +25,9 @@ spec:
           image: tiering
           command: [python, /etc/recovery/serve.py, /tmp/recovered, --listen=*, --port=5432]
           envFrom: [{secretRef: {name: tiering}}]
+          env:
+            - name: TIERING_POLICIES # only with the component `policy`
+              valueFrom: {configMapKeyRef: {name: own-policy, key: TIERING_POLICIES, optional: true}}
           ports: [{name: postgres, containerPort: 5432}]
           readinessProbe: {exec: {command: [test, -e, /tmp/recovered.ready]}, periodSeconds: 2}
           resources: {requests: {cpu: 500m, memory: 1Gi}, limits: {memory: 4Gi}}
@@ -32,9 +35,13 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts: [{name: scratch, mountPath: /tmp}, {name: program, mountPath: /etc/recovery}]
+          volumeMounts:
+            - {name: scratch, mountPath: /tmp}
+            - {name: program, mountPath: /etc/recovery}
+            - {name: own-policy, mountPath: /app/own-policy}
       volumes:
         - {name: program, configMap: {name: recovery}}
+        - {name: own-policy, configMap: {name: own-policy, optional: true}}
         # Must hold the database twice, because the next backup is tested here, and the WAL since its last backup.
         - name: scratch
           ephemeral:

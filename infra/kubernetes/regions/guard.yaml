@@ -1,7 +1,7 @@
 # Two guards, on different nodes if possible: when a pod dies, so does the second process that would fence for it.
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: guard}
+metadata: {name: guard, labels: {app.kubernetes.io/name: guard}}
 spec:
   replicas: 2
   selector: {matchLabels: {app.kubernetes.io/name: guard}}
@@ -26,14 +26,17 @@ spec:
           image: tiering
           command: [tiering, guard]
           envFrom: [{secretRef: {name: tiering}}]
-          env: [] # extended by files.yaml
+          env:
+            - name: TIERING_POLICIES # only with the component `policy`
+              valueFrom: {configMapKeyRef: {name: own-policy, key: TIERING_POLICIES, optional: true}}
           resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 1Gi}}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts: [{name: scratch, mountPath: /tmp}]
+          volumeMounts: [{name: scratch, mountPath: /tmp}, {name: own-policy, mountPath: /app/own-policy}]
       volumes:
+        - {name: own-policy, configMap: {name: own-policy, optional: true}}
         - {name: scratch, emptyDir: {sizeLimit: 5Gi}}
 ---
 apiVersion: policy/v1

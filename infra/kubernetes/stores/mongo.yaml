@@ -22,6 +22,8 @@ spec:
         spec:
           containers:
             - name: mongod
+              # This turns off TCMalloc's per-CPU caches, with which MongoDB 8 refuses to start on some new kernels.
+              env: [{name: GLIBC_TUNABLES, value: glibc.pthread.rseq=1}]
               resources: {requests: {cpu: 500m, memory: 2Gi}, limits: {cpu: "2", memory: 4Gi}}
       volumeClaimTemplates: # cannot be changed once the set exists
         - metadata: {name: data-volume}
