@@ -42,6 +42,7 @@ from tiering.stores.parquet.runs import FixedRuns, supports_schema
 from tiering.stores.parquet.spill import SortedRun
 
 _RUN_BYTES = 8 << 20
+_LONG_ROW_BYTES = 4_096
 _RUNS_PER_MERGE = 64
 """The most sorted runs that are merged at once. More runs are merged in several levels.
 
@@ -232,12 +233,16 @@ class SortedRows:
             run.close()
 
     def release_memory(self) -> None:
-        """Return unused memory to the operating system if values are very long, because they fragment it.
+        """Return unused memory to the operating system, unless the next step can reuse it.
 
-        With shorter values, the next step reuses the memory. If it were released, every page would be faulted in again.
+        Rows of a few kilobytes or more need buffers of similar sizes in every step, and faulting their pages in again
+        would take a third of the CPU time. Short rows and very long values fragment the memory instead.
         """
-        if max(self._longest.values(), default=0) > self._block_bytes:
+        has_very_long_values = max(self._longest.values(), default=0) > self._block_bytes
+        has_short_rows = self._text_bytes < _LONG_ROW_BYTES * self.row_count
+        if has_very_long_values or has_short_rows:
             pa.default_memory_pool().release_unused()
+        if has_very_long_values:
             pa.system_memory_pool().release_unused()  # malloc retains the buffers of libpq and NumPy
 
     def decode(self, table: pa.Table) -> pa.Table:
