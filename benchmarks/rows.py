@@ -24,6 +24,8 @@ AIMS = frozenset(
         "backup.full_whole_process",
         "flow.idle_stack_mb",
         "gateway.total_mb",
+        "owner.narrow_server_cpu_s",
+        "owner.events_server_cpu_s",
         "access.miss_p50",
         "access.write_through_p50",
         "access.write_behind_rows",
