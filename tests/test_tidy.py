@@ -117,6 +117,7 @@ EXCEPTIONS = {
         "tiering/access/write/deleting.py",
         "run_delete",
     ): "the delete has a trash",
+    ("destroys", "tiering/lifecycle/tables/saved_file.py", "unpack_saved_file"): "replaced by its verified rows",
     ("destroys", "tiering/lifecycle/tables/stored_rows.py", "_empty_unit_table"): "its own temporary table",
     ("destroys", "tiering/lifecycle/untier/tables.py", "remove_older_rows"): "rows of its own stage table",
     ("destroys", "tiering/lifecycle/untier/tables.py", "_seal_stage"): "the table of a killed run, after copying it",
