@@ -30,6 +30,7 @@ pytestmark = pytest.mark.slow
 
 BEFORE_COMMIT = (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY)
 JANUARY = "events/2025-01-01"
+ERASE = ("erase", "--user", "person-number-3", "--reason", "a request")
 
 
 @pytest.fixture
@@ -162,8 +163,8 @@ def test_enum_can_be_replaced_while_its_saved_file_is_kept(open_events):
     shop.assert_same_answer("events")
 
 
-def test_damaged_saved_file_is_not_used(open_events):
-    shop = open_events()
+def test_damaged_saved_file_is_not_used_and_delays_an_erasure_until_the_sweep(open_events):
+    shop = open_events("", with_key("subject: who"))
     move(shop)
     [table] = saved_files(shop)
     shop.sql(f'UPDATE {table} SET "tiering parquet bytes" = set_byte("tiering parquet bytes", 99, 1)')
@@ -171,6 +172,50 @@ def test_damaged_saved_file_is_not_used(open_events):
     ran = shop.tiering("undo", JANUARY, "--at", NOW)
     assert ran.code != 0
     assert "does not match its checksums" in ran.err
+    shop.assert_same_answer("events")
+
+    assert "`tiering sweep`" in shop.tiering(*ERASE).err
+    shop.ok("fsck", "--deep", "--at", NOW)
+    assert not shop.sweep_at_once().code
+    shop.ok(*ERASE)
+    shop.twin("DELETE FROM events WHERE who = 'person-number-3'")
+    shop.assert_same_answer("events")
+
+
+def test_saved_file_is_written_and_erased_from_under_a_publication_of_all_tables(open_events):
+    enum = "; CREATE TYPE mood AS ENUM ('a'); ALTER TABLE events ADD mood mood"
+    shop = open_events(enum, with_key("acknowledge: [everything], subject: who"))
+    shop.own("CREATE PUBLICATION everything FOR ALL TABLES")
+    move(shop)
+    assert count_exports(shop) == 1
+    shop.ok(*ERASE)
+    shop.twin("DELETE FROM events WHERE who = 'person-number-3'")
+    shop.assert_same_answer("events")
+
+
+def test_foreign_key_that_is_added_after_the_route_was_chosen_cancels_the_export(open_events):
+    # Row 0 is young. Deleting row 7 in place would cascade to it.
+    shop = open_events("; ALTER TABLE events ADD previous int; UPDATE events SET previous = 7 WHERE id = 0")
+    move_id = begin_move(shop)
+    migration = "LOCK events; ALTER TABLE events ADD FOREIGN KEY (previous) REFERENCES events ON DELETE CASCADE"
+    waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
+    with ThreadPoolExecutor(1) as pool:
+        with shop.uncommitted(migration):
+            moving = pool.submit(run_steps, shop, move_id, MoveStep)
+            wait_until(lambda: shop.sql(waiting), "the move waits for the migration")
+        assert moving.result().state is State.RECLAIMED
+    [cause] = list_cancellations(shop)
+    assert "a foreign key refers to it" in cause
+    shop.assert_all_in_place("events")
+
+
+def test_row_that_is_in_no_backup_does_not_reach_the_lake_with_wait_for_backup(open_events):
+    strategy = ("sweep:", "backup_strategy:\n  postgresql: {full: every 1h, retention: 7d}\nsweep:")
+    shop = open_events("", with_key("wait_for_backup: true"), strategy)
+    shop.ok("backup", "postgresql", "--no-prove")
+    shop.both("INSERT INTO events (id, n, at) VALUES (5000, 1, '2025-01-09Z')")
+    move(shop)
+    assert shop.sql("SELECT tier FROM tiering.unit") == [("warm",)]
     shop.assert_same_answer("events")
 
 

@@ -60,6 +60,9 @@ def choose_routes(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: 
             return {}
         if not allows_direct_export(stores, dataset) or dataset.children or dataset.route == "batches":
             return routes
+        # The backup that lets rows leave the table may lack the newest. In the warm tier, they wait for another one.
+        if dataset.wait_for_backup:
+            return routes
         size_bytes_min = 0 if dataset.route == "prefer_in_place" else limits.SIZE_BYTES_MIN
         wal_budget = stores.policies.budget.wal_bytes
         fitting_moves = {

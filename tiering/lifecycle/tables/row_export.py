@@ -92,7 +92,11 @@ class RowExport(SinglePassTransitionEffects):
                 versions = _read_versions(context, connection)
                 require_unaltered(connection, context.dataset, numbered_columns)
                 require_batches_movable(connection, context.dataset)
+                # A migration may have ended since the route was chosen. The stamp only reveals later ones.
+                obstacle = in_place.find_obstacle(connection, context.dataset)
                 is_oversized = _exceeds_limits(context, connection, versions)
+            if obstacle:
+                raise _changed(context, f"{context.dataset.table} was altered, and {obstacle}")
             if is_oversized:
                 context.advance_and_commit(State.PLANNED, details=DirectExportDetails(is_oversized=True))
                 raise _changed(context, "this time range is too large for one transaction, and must move in batches")

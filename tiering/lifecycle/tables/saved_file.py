@@ -55,6 +55,7 @@ def unpack_saved_file(stores: Stores, connection: Connection, table: str) -> Non
         definitions = [sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns]
         partitions.drop(connection, table)
         execute_format(connection, "CREATE TABLE {} ({})", table, sql.SQL(", ").join(definitions))
+        saved_files.allow_published_writes(connection, table)
         partitions.copy_collations(connection, table, partitions.warm_parent(description.unit.dataset))
         pgcopy.write_rows(connection, identifier(table), columns, read_parquet_batches(file, columns))
 

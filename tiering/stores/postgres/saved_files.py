@@ -25,6 +25,11 @@ BYTES_COLUMN = "tiering parquet bytes"
 PART_BYTES = 1 << 20
 _LABELS = "tiering labels "
 _VALUES = "tiering values "
+_DAMAGED = "this second copy of a Parquet file does not match its checksums"
+_DAMAGED_HINT = (
+    "To check the file on S3, run `tiering fsck --deep`. If that file is intact, `tiering sweep` deletes the second "
+    "copy after the undo window. An erasure can then be run again."
+)
 
 _SAVED_FILES = f"""SELECT 'tier_trash.' || relname FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
                    WHERE relnamespace = to_regnamespace('tier_trash') AND relkind = 'r'
@@ -33,12 +38,13 @@ _SAVED_FILES = f"""SELECT 'tier_trash.' || relname FROM pg_class c JOIN pg_attri
 
 def save_file(connection: Connection, table: str, file: IO[bytes]) -> None:
     """Create `table`, and fill it with the contents of a file. Raise CorruptCopy if the server received other bytes."""
-    # The file is already compressed, and the table is never updated, so compression and autovacuum would gain nothing.
+    # The file is already compressed, and the table hardly changes, so compression and autovacuum would gain nothing.
     create = """CREATE TABLE {0} (part integer NOT NULL, sha256 bytea NOT NULL, {1} bytea NOT NULL)
                     WITH (autovacuum_enabled = false);
                 ALTER TABLE {0} ALTER {1} SET STORAGE EXTERNAL"""
     column = sql.Identifier(BYTES_COLUMN)
     execute_format(connection, create, table, column)
+    allow_published_writes(connection, table)
     # As a parameter, the bytes would be sent in hex, which costs the server several times the CPU time.
     copy = sql.SQL("COPY {} FROM STDIN (FORMAT binary)").format(identifier(table))
     for number, part in enumerate(iter(partial(file.read, PART_BYTES), b"")):
@@ -46,7 +52,12 @@ def save_file(connection: Connection, table: str, file: IO[bytes]) -> None:
             cursor.copy_expert(copy, BytesIO(_encode_part(number, part)), size=PART_BYTES)
     is_intact = sql.SQL("SELECT bool_and(sha256({}) = sha256) FROM {}").format(column, identifier(table))
     if not fetch_value(connection, is_intact):
-        raise _damage_error("save a file in", table)
+        raise errors.CorruptCopy("save a file in", table, _DAMAGED, "Check the server's disks and the network link.")
+
+
+def allow_published_writes(connection: Connection, table: str) -> None:
+    """Let a table without a key be updated and deleted from, even if a publication FOR ALL TABLES includes it."""
+    execute_format(connection, "ALTER TABLE {} REPLICA IDENTITY FULL", table)
 
 
 def _encode_part(number: int, part: bytes) -> bytes:
@@ -65,7 +76,7 @@ def read_file(connection: Connection, table: str, file: IO[bytes]) -> None:
     for number in range(max(1, part_count)):
         row = fetch_one(connection, select, (number,))
         if row is None or hashlib.sha256(row[1]).digest() != bytes(row[0]):
-            raise _damage_error("read the file in", table)
+            raise errors.CorruptCopy("read the file in", table, _DAMAGED, _DAMAGED_HINT)
         file.write(row[1])
     file.flush()
     file.seek(0)
@@ -130,8 +141,3 @@ def list_saved_files(connection: Connection, dataset: str = "") -> list[str]:
 def is_saved_file(connection: Connection, table: str) -> bool:
     """Return whether a table holds a Parquet file instead of rows."""
     return bool(fetch(connection, f"{_SAVED_FILES} AND c.oid = to_regclass(%s)", (regclass(table),)))
-
-
-def _damage_error(operation: str, table: str) -> errors.CorruptCopy:
-    cause = "this second copy of a Parquet file does not match its checksums"
-    return errors.CorruptCopy(operation, table, cause, "To check the file on S3, run `tiering fsck --deep`.")
