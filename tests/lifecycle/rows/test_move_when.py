@@ -1,6 +1,7 @@
 """Old rows that do not meet `move_when` wait in their table, and every answer stays that of the plain twin."""
 
 import json
+import re
 
 import pytest
 
@@ -118,6 +119,25 @@ def test_a_reopened_row_gets_its_children_back_and_stays_deleted(open_shop, last
     shop.ok("fsck", "--deep", "--at", NOW)
     shop.ok("untier", "orders", "--at", NOW)
     shop.assert_all_in_place(*FAMILY)
+
+
+def test_children_of_a_reopened_row_do_not_fire_an_insert_trigger(open_shop):
+    shop = open_shop(FAMILY, STATUS, when(CLOSED))
+    run_quietly(shop, "hot-to-warm", "warm-to-cold")
+    trigger = "CREATE OR REPLACE TRIGGER sell AFTER INSERT ON items FOR EACH ROW {} EXECUTE FUNCTION sell()"
+    shop.own("""CREATE TABLE sales (item bigint); CREATE FUNCTION sell() RETURNS trigger LANGUAGE plpgsql
+                SET search_path FROM CURRENT AS 'BEGIN INSERT INTO sales VALUES (new.id); RETURN new; END'""")
+    shop.own(trigger.format(""))
+    shop.own(REOPEN.format("3"))
+    warning = " ".join(shop.run("orders").err.split())
+    shop.assert_same_answer(*FAMILY)
+
+    [clause] = re.findall(r"Give the trigger the clause `(.*?)`", warning)
+    shop.own(trigger.format(clause))
+    run_quietly(shop, "hot-to-warm")
+    assert shop.own("TABLE sales") == []
+    delete_orders(shop, "3")
+    shop.assert_same_answer(*FAMILY)
 
 
 def test_an_interrupted_or_held_reopening_changes_no_answer_and_is_finished_later(open_shop):

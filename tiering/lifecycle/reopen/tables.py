@@ -36,7 +36,7 @@ from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, is_same_copy
 from tiering.stores.ledger.units import read_unit
-from tiering.stores.postgres import partitions, times
+from tiering.stores.postgres import inventory, partitions, times
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     column_list,
@@ -135,6 +135,10 @@ class TableReopening(Reopening):
         reject_blocking(OPERATION, unit.name, find_untier_obstacles(stores, self.dataset, [unit]))
         children = self.dataset.family[1:]
         records = {child.name: record for child in children if (record := self._read_child_record(child, unit))}
+        # A trigger would take the returning rows for new ones, and might book them a second time.
+        with stores.hot.transaction("inspect", unit.name, read_only=True) as connection:
+            for child in children:
+                reject_blocking(OPERATION, unit.name, inventory.find_insert_triggers(connection, child))
         with ExitStack() as stack:
             copies = {
                 child.name: self._open_copy(stack, child, records[child.name], self._live_columns(child))

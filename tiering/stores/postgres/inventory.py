@@ -9,7 +9,8 @@ that are never reported.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from psycopg2.extensions import connection as Connection
 
@@ -186,10 +187,13 @@ def is_installed(connection: Connection, dataset: Dataset) -> bool:
     return bool(fetch(connection, statement, partitions.sealed_parent(dataset.name).split(".", 1)))
 
 
-def find_table_obstacles(connection: Connection, dataset: Dataset, part: TablePart) -> list[Obstacle]:
+def find_table_obstacles(
+    connection: Connection, dataset: Dataset, part: TablePart, kinds: Sequence[str] = ()
+) -> list[Obstacle]:
     """List the problems that make it unsafe to move rows out of a dataset's PostgreSQL table, such as a DELETE trigger.
 
-    Partitions that are moved as a whole are checked by `find_partition_obstacles` instead.
+    Partitions that are moved as a whole are checked by `find_partition_obstacles` instead. With `kinds`, other kinds of
+    problems are left out.
     """
     table = dataset.hot_table
     root_oid = fetch_value(connection, "SELECT to_regclass(%s)::oid", (regclass(table),))
@@ -222,7 +226,15 @@ def find_table_obstacles(connection: Connection, dataset: Dataset, part: TablePa
         items += [InventoryItem(table, regclass(table), *row) for row in _list_readers(connection, dataset, oids)]
     if arguments["is_hypertable"]:
         items += [*find_unsafe_refreshes(connection, dataset), *find_unsafe_retentions(connection, dataset)]
+    if kinds:
+        items = [item for item in items if item.kind in kinds]
     return evaluate_items(dataset, items, part, is_installed=has_companions)
+
+
+def find_insert_triggers(connection: Connection, dataset: Dataset) -> list[Obstacle]:
+    """List the unacknowledged INSERT triggers of an ordinary table, as obstacles to inserting moved rows unasked."""
+    obstacles = find_table_obstacles(connection, dataset, TablePart.ROWS, ("insert trigger", "before insert trigger"))
+    return [replace(obstacle, is_blocking=True) for obstacle in obstacles]
 
 
 def find_partition_obstacles(connection: Connection, dataset: Dataset, partition: str = "") -> list[Obstacle]:
