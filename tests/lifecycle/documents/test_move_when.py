@@ -126,6 +126,26 @@ def test_a_reopened_document_stays_deleted(tickets, moves):
     tickets.run()
 
 
+@pytest.mark.parametrize("is_reopened", [True, False])
+def test_reconcile_reports_a_deleted_document_that_returns_with_an_old_copy(tickets, is_reopened):
+    tickets.fill(DIRECTLY).run("warm-to-cold")
+    delete = ("delete", "tickets", "--where", 'second("at") = 1', "--yes", "--at", NOW)
+    if is_reopened:
+        tickets.put(1, "open")
+        tickets.run("warm-to-cold")
+    else:
+        tickets.ok(*delete)
+    tickets.delete(1)
+    for key in tickets.lake_keys():
+        tickets.destroy_object(key)
+
+    result = tickets.tiering("reconcile", "--at", NOW, "--json")
+    assert result.code == 3
+    assert ("delete them again" if is_reopened else "run the delete again") in result.out
+    tickets.ok(*delete)
+    tickets.run()
+
+
 def test_a_partial_upsert_neither_removes_the_moved_version_nor_stops_other_documents(tickets):
     tickets.fill(THROUGH_WARM).run("hot-to-warm")
     with tickets.mongo() as database:

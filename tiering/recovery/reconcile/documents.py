@@ -391,6 +391,8 @@ class _UnitRepair:
             row_count = self._count_surviving()
             if row_count >= record.row_count or not self._return_to_trash(record):
                 missing.handle_lost_object(run, self.objects, record, row_count, self._make_warm)
+                if self.in_warm > record.row_count:
+                    missing.report_revived_documents(run, record, self.in_warm - record.row_count)
 
     def _return_to_trash(self, record: UnitRecord) -> bool:
         if not missing.return_to_trash(self.run, record):

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from tiering import errors
 from tiering.lifecycle import return_to_superseded
 from tiering.lifecycle.integrity import abandoned_mark
-from tiering.model import Form
+from tiering.model import Form, State
 from tiering.model.text import plural
 from tiering.recovery.reconcile.deletes import OLDER_COPY, describe_revived_delete
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.records import MoveKind, UnitRecord
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +59,15 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
         differing = max(1, result.row_count - record.row_count)
         run.report_loss(unit, differing, OLDER_COPY, is_final=True, is_substitution=True)
     return True
+
+
+def report_revived_documents(run: ReconcileRun, record: UnitRecord, extra_count: int) -> None:
+    """Report the removals that a time range lacks, now that its old copies have more documents than its lost file."""
+    for move in run.stores.ledger.moves(run.dataset.name, [State.COMMITTED, State.RECLAIMED], record.unit.begin):
+        # A cancelled move has replaced nothing.
+        if move.kind in (MoveKind.DELETE, MoveKind.REOPEN) and move.details.superseded:
+            run.report_repair(record.unit, describe_revived_delete(move.correction.number, move.kind.name.lower()))
+            run.report_loss(record.unit, extra_count, OLDER_COPY, is_final=True, is_substitution=True)
 
 
 def handle_lost_object(
