@@ -40,8 +40,9 @@ SLOW_TO_INDEX = """
 FILE = "SELECT pg_relation_filenode('events'), pg_total_relation_size('events')"
 
 
-def limit(shop, keys):
-    shop.set_policy(("hot_to_warm: 3mo, compression: 3mo, ", ""), ("grace: 1d", f"grace: 1d, {keys}"))
+def limit(shop, keys, route="batches"):
+    chosen_route = ("time_column: ", f"route: {route}, time_column: ")
+    shop.set_policy(("hot_to_warm: 3mo, compression: 3mo, ", ""), ("grace: 1d", f"grace: 1d, {keys}"), chosen_route)
 
 
 def run(shop, days=0, dataset="events"):
@@ -80,6 +81,19 @@ def test_a_backlog_waits_for_the_sweep_and_its_space_is_returned(open_shop):
     [(_, size_before)] = shop.own(FILE)
     space = shop.ok("shrink", "events", "--apply", "--json").json["space"]["events"]
     assert (space["reusable_bytes"], space["returned_bytes"]) == (0, pytest.approx(size_before, rel=0.1))
+    shop.assert_same_answer("events")
+
+
+@pytest.mark.slow
+def test_the_budget_counts_the_saved_file_of_an_export_in_place(open_shop):
+    shop = open_shop(EVENTS)
+    incompressible = "(SELECT string_agg(md5(n || '/' || part), '') FROM generate_series(1, 30) part)"
+    shop.both(BACKLOG.replace("repeat(md5(n::text), 30)", incompressible))
+    limit(shop, "disk_budget: 1MB", "prefer_in_place")  # in batches, one month would fit
+    plan = shop.ok("plan", "--dataset", "events", "--at", NOW, "--json")
+    first = run(shop)
+    assert waiting(plan) == waiting(first) == (0, 1)
+    assert 5e5 < first.json["space"]["events"]["trash_bytes"] <= 1e6
     shop.assert_same_answer("events")
 
 
