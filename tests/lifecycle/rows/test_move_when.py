@@ -91,7 +91,10 @@ def test_retention_spares_waiting_rows_and_doctor_reports_them(open_shop):
 
     shop.own("UPDATE orders SET status = 'closed' WHERE id = 10")
     shop.twin("DELETE FROM orders WHERE id = 10")
+    flagged_count = "SELECT count(*) FROM tiering.audit WHERE action = 'unusual-expiry'"
+    before = shop.sql(flagged_count)
     run_quietly(shop, "expire")
+    assert shop.sql(flagged_count) == before
     shop.assert_same_answer(*PARENT_AND_CHILD)
 
 
@@ -101,7 +104,7 @@ def test_a_reopened_row_gets_its_children_back_and_stays_deleted(open_shop, last
     run_quietly(shop, "hot-to-warm", last_move)
     shop.own(REOPEN.format("3, 6, 9"))
     shop.own("INSERT INTO items VALUES (12, 6, 'changed'); UPDATE twin.items SET sku = 'changed' WHERE id = 12")
-    run_quietly(shop, "hot-to-warm")
+    assert "Reopened 3 rows of orders/2025-01-01." in shop.run("orders").err
     for children in ("items WHERE order_id IN (3, 6, 9)", "notes WHERE item_id IN (6, 12, 18)"):
         assert shop.own(f"SELECT * FROM {children} ORDER BY id") == shop.twin(f"SELECT * FROM {children} ORDER BY id")
     shop.assert_same_answer(*FAMILY)
@@ -111,7 +114,8 @@ def test_a_reopened_row_gets_its_children_back_and_stays_deleted(open_shop, last
 
     delete_orders(shop, "3, 6")
     shop.assert_same_answer(*FAMILY)
-    assert shop.tiering("undo", "orders/2025-01-01", "--at", NOW).code == 1  # it would bring back orders 3 and 6
+    refused = shop.tiering("undo", "orders/2025-01-01", "--at", NOW)  # it would bring back orders 3 and 6
+    assert (refused.code, "were reopened" in refused.err) == (1, True)
     shop.both("UPDATE orders SET status = 'closed' WHERE id = 9")
     run_quietly(shop, "merge")
     assert 9 not in old_ids(shop)
@@ -198,6 +202,13 @@ def test_a_row_that_is_linked_to_a_waiting_row_waits_with_it(open_shop):
     shop.move("events", "hot-to-warm")
     assert (old_ids(shop, "events", "at"), traces(shop)) == ([1, 2, 3, 4, 5], before)
 
+    # Row 7 is inserted again. It meets the condition, and waits only because of its link.
+    shop.own("INSERT INTO events SELECT * FROM twin.events WHERE id = 7")
+    shop.both("UPDATE events SET cause = 7 WHERE id = 1")
+    shop.move("events", "hot-to-warm")
+    shop.both("DELETE FROM events WHERE id IN (1, 2, 3, 4, 5, 7)")
+    shop.assert_same_answer(*EVENTS)
+
 
 @pytest.mark.parametrize("change", ["", "DROP INDEX events_at_idx"])
 def test_the_condition_has_the_time_zone_and_date_style_of_the_database(open_shop, change):
@@ -235,7 +246,8 @@ def test_an_unusable_condition_stops_moves_and_nothing_else(open_shop):
     assert len(old_ids(shop, "events", "at")) == 1000
 
     shop.set_policy(when("1 / (number - 1200) = 0", "events"))
-    assert "division by zero" in shop.run("events", "merge").err
+    failure = shop.run("events", "merge").err
+    assert ("division by zero" in failure, "Correct `move_when`" in failure) == (True, True)
     shop.ok("explain", "events", "--at", NOW)
     shop.set_policy(when("at < now() - interval '1 day'", "events"))
     shop.move("events", "hot-to-warm", "merge")

@@ -102,4 +102,6 @@ def count_overdue_arrivals(dataset: Dataset, left_hot: Sequence[tuple[Unit, date
     """
     if not dataset.has_rows:  # an object's age counts from its arrival
         return 0
+    if dataset.root.move_when:  # a row that has waited leaves the hot tier late, although it arrived on time
+        return 0
     return sum(arrived_overdue(dataset.policy, unit, left_at) for unit, left_at in left_hot if left_at)

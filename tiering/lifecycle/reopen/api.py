@@ -8,6 +8,7 @@ from tiering import errors
 from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.reopen.removal import Reopening
 from tiering.model import Dataset, Form, Unit
+from tiering.model.text import plural
 from tiering.stores.ledger.adopted import put_adopted_value, read_adopted_value
 from tiering.stores.opening import Stores
 
@@ -18,7 +19,7 @@ _SEARCHES = "searches for reopened rows, version 1"
 def remove_reopened_versions(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> list[str]:
     """Remove the moved versions of the rows that wait for `move_when`. The process can be killed at any point.
 
-    Return a warning for each time range that cannot be changed now, and that the next run will try again.
+    Return a message for each time range that was changed, and for each that the next run will have to try again.
     """
     if dataset.append_only:  # without a key, no row is a version of another
         return []
@@ -50,6 +51,11 @@ def remove_reopened_versions(stores: Stores, dataset: Dataset, now: datetime, ow
                 f"If a waiting row of {unit.name} was moved before, its moved version remains for now: {exc.cause}. "
                 f"Deleting such a row from the hot tier would bring that version back. {exc.hint}".strip()
             )
+    for name, count in reopening.removed_counts.items():
+        warnings.append(
+            f"Reopened {plural(count, 'row')} of {name}. Reopened rows are now only in the hot tier, where your "
+            "application can change or delete them."
+        )
     if states != old_states:
         with stores.warm.transaction("record the searches of", dataset.name) as connection:
             put_adopted_value(connection, _SEARCHES, dataset.name, states)

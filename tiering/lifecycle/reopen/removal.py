@@ -7,9 +7,10 @@ inserted again (recovery/reconcile/reopened.py).
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, partial
 
@@ -53,12 +54,17 @@ class RemovalEffects(RewriteEffects):
 
 @dataclass(frozen=True, slots=True)
 class Reopening:
-    """One run's work on the reopened rows of a dataset. For tables, `dataset` is the topmost parent."""
+    """One run's work on the reopened rows of a dataset. For tables, `dataset` is the topmost parent.
+
+    Attributes:
+        removed_counts: How many moved versions of the dataset's own rows have been removed, by name of time range.
+    """
 
     stores: Stores
     dataset: Dataset
     now: datetime
     owner: str
+    removed_counts: Counter[str] = field(default_factory=Counter)
 
     def require_at_rest(self, member: Dataset, unit: Unit) -> None:
         """Raise LeaseHeld if a move of this time range is unfinished.
@@ -102,3 +108,5 @@ class Reopening:
         request = CorrectionRequest(stores, member, number, self.now, self.owner, "", read_layout, details)
         if correct_stored_copy(request, UnitSelection(record.unit, keys, record, set()), effects) is None:
             raise errors.CommitConflict(OPERATION, record.unit.name, "another run has just changed the time range")
+        if member.name == self.dataset.name:
+            self.removed_counts[record.unit.name] += len(keys)

@@ -21,6 +21,7 @@ from tiering.lifecycle.correction import UnitSelection
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.rewrite import open_rewrite, write_verified_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints
+from tiering.lifecycle.planning.row_survey import movable_rows_condition
 from tiering.lifecycle.reopen.removal import OPERATION, RemovalEffects, Reopening
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.schema.value_changes import require_converted
@@ -47,9 +48,10 @@ from tiering.stores.postgres.connection import (
     map_errors,
 )
 from tiering.stores.postgres.matching import read_row_filter
+from tiering.stores.postgres.rows import links
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key
 from tiering.stores.postgres.rows.move_when import condition_settings, waits_condition
-from tiering.stores.postgres.rows.transfer import copy_rows_back
+from tiering.stores.postgres.rows.transfer import copy_rows_back, ctid_condition
 from tiering.stores.postgres.temp_tables import create_empty_temp_table, create_temp_table
 
 KEYS_MAX = 50_000
@@ -73,7 +75,8 @@ class TableReopening(Reopening):
             self.stores.hot.transaction("search", unit.name, read_only=True) as connection,
             condition_settings(connection, self.dataset),
         ):
-            return str(fetch_value(connection, statement.format(column_list(self.dataset.key), self._waiting(unit))))
+            waiting_rows = self._select_waiting(connection, unit)
+            return str(fetch_value(connection, statement.format(column_list(self.dataset.key), waiting_rows)))
 
     def search_and_remove(self, unit: Unit) -> bool:
         """Remove the moved versions of a time range's waiting rows. Return True if there were none."""
@@ -89,10 +92,14 @@ class TableReopening(Reopening):
                 break
         return has_none
 
-    def _waiting(self, unit: Unit) -> sql.Composable:
-        return sql.SQL("FROM {} WHERE {} AND {}").format(
-            identifier(self.dataset.table), times.unit_condition(unit, self.dataset), waits_condition(self.dataset)
-        )
+    def _select_waiting(self, connection: Connection, unit: Unit) -> sql.Composable:
+        """Return the FROM and WHERE clauses for the rows that fail `move_when`, or that a foreign key holds back."""
+        dataset = self.dataset
+        waits = waits_condition(dataset)
+        if tied_rows := links.find_linked_rows(connection, dataset, movable_rows_condition(dataset, unit)).tied:
+            waits = sql.SQL("({} OR {})").format(waits, ctid_condition(tied_rows))
+        clauses = sql.SQL("FROM {} WHERE {} AND {}")
+        return clauses.format(identifier(dataset.table), times.unit_condition(unit, dataset), waits)
 
     def _read_record(self, member: Dataset, unit: Unit) -> UnitRecord | None:
         record = self.stores.ledger.unit(member.name, unit.begin)
@@ -119,7 +126,8 @@ class TableReopening(Reopening):
             copy = self._open_copy(copies, dataset, record, key_columns)
             with self.stores.hot.transaction("search", record.unit.name) as connection:
                 with condition_settings(connection, dataset):
-                    waiting_keys = sql.SQL("SELECT {} {}").format(column_list(dataset.key), self._waiting(record.unit))
+                    waiting_rows = self._select_waiting(connection, record.unit)
+                    waiting_keys = sql.SQL("SELECT {} {}").format(column_list(dataset.key), waiting_rows)
                     create_temp_table(connection, _KEYS, waiting_keys)
                 _load_candidates(connection, copy, _KEYS, dataset.key)
                 reopened = rows_by_keys(dataset, identifier(_KEYS), _CANDIDATES, are_listed=True)

@@ -28,7 +28,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute
 from tiering.stores.postgres.hypertables.compressed_writes import lift_decompression_limit, skip_invalidation
 from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.rows import catalog, links
-from tiering.stores.postgres.rows.move_when import use_condition_settings
+from tiering.stores.postgres.rows.move_when import explain_condition_errors, use_condition_settings
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 from tiering.stores.postgres.time_settings import set_database_times
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
@@ -85,7 +85,7 @@ class BatchConnection:
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
         """Run an ordinary transaction. If it writes, its commit also makes the earlier batches durable."""
-        with map_errors("move rows of", self.dataset.table), self.connection:
+        with map_errors("move rows of", self.dataset.table), explain_condition_errors(self.dataset), self.connection:
             yield self.connection
 
     def run(self, move: Callable[[Connection], int]) -> int:

@@ -136,7 +136,8 @@ class RowExport(SinglePassTransitionEffects):
             except errors.FingerprintMismatch as exc:
                 # The stamp does not cover waiting rows, so a faulty export and an update of one of them look alike.
                 if context.dataset.move_when:
-                    raise _changed(context, "the rows of this time range differ from their Parquet file") from exc
+                    cause = "a waiting row was probably updated during the export, and so reached the unpublished file"
+                    raise _changed(context, cause) from exc
                 raise
         if fingerprint.row_count != stamped_count:
             raise _changed(context, "rows of this time range were inserted, updated or deleted during the export")

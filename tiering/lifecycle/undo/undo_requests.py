@@ -23,10 +23,10 @@ from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.schema.value_changes import require_not_replaced
 from tiering.lifecycle.undo.undo_unit import return_unit
-from tiering.model import Dataset, Residence, Tier, Transition, Unit
+from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
 from tiering.policy.spans import add_span, subtract_span
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
+from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, TrashRecord
 from tiering.stores.ledger.survey import list_unit_moves
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
@@ -159,6 +159,12 @@ def nothing_to_undo_error(stores: Stores, unit: Unit) -> errors.NotFound:
         cause = "this time range has not been moved out of the hot tier, so there is no move to undo"
     else:
         cause = f"this time range is {record.tier}, and Tiering has no complete copy of it from before its last move"
+        moves = stores.ledger.moves(unit.dataset, list(State), unit.begin)
+        if moves and max(moves, key=lambda move: move.move_id).kind is MoveKind.REOPEN:
+            cause = "rows of this time range were reopened after its last move, and would get their old versions back"
+            return errors.NotFound(
+                "undo", unit.name, cause, "To move rows back to your table, see `tiering help untier`."
+            )
     hint = (
         "To list what can be undone, run `tiering undo`. Old copies that the cleanup has deleted exist only in backups."
     )

@@ -13,6 +13,7 @@ import psycopg2
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.model import Dataset
 from tiering.policy.obstacles import Obstacle
 from tiering.stores.postgres import owner_partitions, partitions
@@ -54,10 +55,22 @@ def condition_settings(connection: Connection, dataset: Dataset) -> Iterator[Non
         yield
         return
     currency = fetch_value(connection, "SHOW lc_monetary")
-    with database_times(connection):
+    with database_times(connection), explain_condition_errors(dataset):
         use_condition_settings(connection)
         yield
     execute(connection, "SELECT set_config('lc_monetary', %s, true)", (currency,))
+
+
+@contextmanager
+def explain_condition_errors(dataset: Dataset) -> Iterator[None]:
+    """Name `move_when` as the cause if a statement that evaluates it fails on a value, as in a division by zero."""
+    try:
+        yield
+    except psycopg2.DataError as exc:
+        if not dataset.move_when:
+            raise
+        hint = f"Correct `move_when` of the dataset {dataset.name}, so that it can be evaluated for every old row."
+        raise errors.PermanentError("select rows of", dataset.table, str(exc.diag.message_primary), hint) from exc
 
 
 def use_condition_settings(connection: Connection) -> None:
@@ -97,8 +110,8 @@ def _check_condition(connection: Connection, dataset: Dataset) -> Obstacle | Non
     ).format(identifier(dataset.table), may_move_condition(dataset))
     execute(connection, "SAVEPOINT move_when")
     try:
-        with condition_settings(connection, dataset):
-            query_plan = fetch_value(connection, statement)
+        use_condition_settings(connection)  # until the rollback
+        query_plan = fetch_value(connection, statement)
     except CONDITION_ERRORS as exc:
         cause = f"`move_when` is not a valid condition on {dataset.table}: {exc.diag.message_primary}"
         remedy = (
