@@ -302,14 +302,22 @@ def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: Se
 
 
 def test_the_upgrade_of_a_time_series_collection_to_mongodb_9_is_skipped(into: SecretStr) -> None:
-    """After the upgrade, the buckets are written under the collection's own name."""
+    """After the upgrade, the buckets are written under the collection's own name, and it can be renamed.
+
+    MongoDB 8.3.7 logs these commands for time series collections with `featureFlagCreateViewlessTimeseriesCollections`.
+    """
     changes = [
         ("c", "t.$cmd", {"create": "system.buckets.weather", "timeseries": {"timeField": "at"}}),
         ("i", "t.system.views", {"_id": "t.weather", "viewOn": "system.buckets.weather", "pipeline": []}),
         ("c", "t.$cmd", {"upgradeDowngradeViewlessTimeseries": "weather", "isUpgrade": True}),
         ("i", "t.weather", {"_id": 1, "control": {"version": 2}}),
-        ("i", "t.c", {"_id": 2}),
-        ("c", "t.$cmd", {"setMultikeyMetadata": "t.c", "idxName": "tags_1"}),
+        ("c", "t.$cmd", {"drop": "system.views"}),
+        ("i", "t.weather", {"_id": 2, "control": {"version": 2}}),
+        ("c", "t.$cmd", {"renameCollection": "t.weather", "to": "t.climate", "stayTemp": False}),
+        ("i", "t.climate", {"_id": 3, "control": {"version": 2}}),
+        ("c", "t.$cmd", {"create": "weather"}),
+        ("i", "t.weather", {"_id": 4}),
+        ("c", "t.$cmd", {"setMultikeyMetadata": "t.weather", "idxName": "tags_1"}),
     ]
     entries = []
     for second, (kind, namespace, change) in enumerate(changes, 1):
@@ -320,7 +328,9 @@ def test_the_upgrade_of_a_time_series_collection_to_mongodb_9_is_skipped(into: S
         replay = replay_on(server)
         replay.apply(entries, may_be_newer=False)
         replay.finish()
-        assert (list(replay.contents), replay.differences()) == (["t.c"], [])
+        assert (list(replay.contents), replay.differences()) == (["t.weather"], [])
+        assert replay.time_series == {"t.climate"}
+        assert list(server.database("t")["weather"].find()) == [{"_id": 4}]
 
 
 def replay_on(server: MongoServer, lifts_caps: bool = True) -> OplogReplay:

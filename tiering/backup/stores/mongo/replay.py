@@ -258,12 +258,15 @@ class OplogReplay:
         command = bson.decode(entry.document, CODEC)
         if name == "dropDatabase":
             self._drop_all(entry.database, kinds=("view", "collection"))
+            self.time_series = {kept for kept in self.time_series if not kept.startswith(f"{entry.database}.")}
         elif name == "renameCollection":
             self._rename_collection(str(command[name]), str(command["to"]))
         elif name == "drop" and command[name] == _VIEWS:
             self._drop_all(entry.database, kinds=("view",))
         elif name == "drop":
             self._drop_namespace(f"{entry.database}.{command[name]}")
+            # A time series collection ends with its buckets. From MongoDB 9 on, it has no view.
+            self.time_series.discard(f"{entry.database}.{command[name].removeprefix(_BUCKETS)}")
         elif name in COLLECTION_COMMANDS and self._is_restored(namespace := f"{entry.database}.{command[name]}"):
             self._apply_collection_command(namespace, name, command)
 
@@ -340,12 +343,16 @@ class OplogReplay:
         self.time_series.discard(namespace)
 
     def _drop_all(self, database: str, kinds: tuple[str, ...]) -> None:
-        self.time_series = {namespace for namespace in self.time_series if not namespace.startswith(f"{database}.")}
         for namespace, content in list(self.contents.items()):
             if namespace.startswith(f"{database}.") and content.kind in kinds:
                 self._drop_namespace(namespace)
 
     def _rename_collection(self, old: str, new: str) -> None:
+        if old in self.time_series:  # possible from MongoDB 9 on
+            self._drop_namespace(new)
+            self.time_series.remove(old)
+            self.time_series.add(new)
+            return
         if not self._is_restored(old):
             return
         if old not in self.contents:
