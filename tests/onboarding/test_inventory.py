@@ -49,6 +49,8 @@ ANY_TABLE = {
 ORDINARY_TABLE = {
     "would return to": "CREATE TABLE {t}_heir () INHERITS ({t})",
     "and has columns that": "CREATE TABLE {t}_other (x int); CREATE TABLE {t}_heir () INHERITS ({t}, {t}_other)",
+    "t_tiered is a foreign table": """CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
+        CREATE FOREIGN TABLE t_tiered () INHERITS ({t}) SERVER files OPTIONS (filename '/dev/null')""",
     "may change them": "CREATE TRIGGER stamp BEFORE INSERT ON {t} FOR EACH ROW EXECUTE FUNCTION pass()",
     "stop replicating when": "CREATE PUBLICATION {t} FOR TABLE {t} WITH (publish = 'insert')",
 }

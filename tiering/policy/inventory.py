@@ -124,8 +124,10 @@ KINDS = {
     **dict.fromkeys(_PRESERVED_KINDS, ItemKind((HARMLESS, HARMLESS, PRESERVED))),
     **dict.fromkeys(_TIED_KINDS, ItemKind(_OF_PARTITION)),
     # What it is
-    **dict.fromkeys(("relkind v", "relkind m", "relkind f", "uses pg_foreign_server"), ItemKind(
-        _ALWAYS, "{table} is a view or a foreign table", 
+    **dict.fromkeys(("relkind v", "relkind m"), ItemKind(
+        _ALWAYS, "{table} is a view", "Tier a table that stores all of its rows itself.")),
+    **dict.fromkeys(("relkind f", "uses pg_foreign_server"), ItemKind(
+        _ALWAYS, "{table} is a foreign table",
         "Tier a table that stores all of its rows itself. If Tiger Cloud has tiered chunks of a hypertable, call its "
         "`remove_tiering_policy`, then `untier_chunk` for each of them, and then `disable_tiering`.")),
     "relkind p": ItemKind(
