@@ -173,6 +173,14 @@ def test_a_glue_table_keeps_what_its_owner_added(site, properties):
         assert "venue" in [column["Name"] for column in columns]
         assert [remark["verdict"] for remark in catalog_remarks(site)] == ["ok"]
 
+        # An entry that names a deleted metadata file is repaired in place too.
+        old_location = before["Parameters"]["metadata_location"]
+        site.destroy_object(old_location.split("/", 3)[3])
+        catalog.glue.update_table(DatabaseName="lake", TableInput=edited | {"Description": "Prices"})
+        assert [remark["verdict"] for remark in catalog_remarks(site)] == ["problem"]
+        site.ok("lake", "register", "athena")
+        assert (catalog.load_table(TABLE).scan().to_arrow().num_rows, read_entry()["Description"]) == (10, "Prices")
+
 
 @pytest.mark.usefixtures("catalog")
 def test_an_entry_is_replaced_or_removed_only_if_needed(site, run_with_catalog):
