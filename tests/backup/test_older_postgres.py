@@ -1,4 +1,4 @@
-"""Backups of older PostgreSQL major versions, using the programs from their packages."""
+"""Backups of other PostgreSQL major versions, using the programs from their packages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.older_postgres import MAJORS, older_postgres
-from tests.support.servers.stock_postgres import find_fetched, on_path
+from tests.support.servers.stock_postgres import NEEDS_19, find_fetched, on_path
 from tests.support.setups.postgres_backup import KEY, MEMORY, ArchivedPostgres
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -32,7 +32,7 @@ def world_of(url: Callable[[str], str], bucket: Path) -> ArchivedPostgres:
     return ArchivedPostgres(SimpleNamespace(postgres=SimpleNamespace(url=url, bin=None)), catalogue, scratch)
 
 
-@pytest.fixture(scope="module", params=MAJORS)
+@pytest.fixture(scope="module", params=[*MAJORS, pytest.param(19, marks=NEEDS_19)])
 def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ArchivedPostgres]:
     with on_path(find_fetched(request.param)), older_postgres(request.param, MEMORY) as url:
         found = world_of(url, tmp_path_factory.mktemp("bucket"))

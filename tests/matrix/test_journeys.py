@@ -1,4 +1,4 @@
-"""One journey on each older PostgreSQL. `make engines` fetches them, one in the distribution's own build."""
+"""One journey on each other PostgreSQL. `make engines` fetches the older ones, one in the distribution's own build."""
 
 import re
 import shutil
@@ -10,10 +10,12 @@ import pytest
 from tests.matrix.shop import ERASE, Shop
 from tests.support.servers.pgbackrest import installed_programs
 from tests.support.servers.site_lake_service import SiteLakeService
-from tests.support.servers.stock_postgres import StockServer, find_fetched, on_path
+from tests.support.servers.stock_postgres import NEEDS_19, StockServer, find_fetched, on_path
 from tiering.backup.stores.postgres.programs import major_version
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("postgres-14"), reason="run `make engines`")]
+pytestmark = pytest.mark.slow
+NEEDS_ENGINES = pytest.mark.skipif(not shutil.which("postgres-14"), reason="run `make engines`")
+OLDER_MAJORS = [pytest.param(major, marks=NEEDS_ENGINES) for major in (14, 15, 16, 17)]
 
 
 @pytest.fixture(scope="module")
@@ -23,18 +25,21 @@ def debian_programs():
 
 
 @pytest.fixture
-def server(major, debian_programs, stack):
+def server(major, request, stack):
     """It needs `stack`, so that the embedded servers are chosen before PATH changes."""
-    programs = debian_programs if major_version(debian_programs) == major else find_fetched(major)
+    if major < 19 and major_version(request.getfixturevalue("debian_programs")) == major:
+        programs = request.getfixturevalue("debian_programs")
+    else:
+        programs = find_fetched(major)
     with on_path(programs), StockServer(programs) as server:
         server.create()
         [(version,)] = server.sql("SELECT version()")
         print(version)
-        assert version.startswith(f"PostgreSQL {major}.")
+        assert re.match(rf"PostgreSQL {major}\D", version)
         yield server
 
 
-@pytest.mark.parametrize("major", [14, 15, 16, 17])
+@pytest.mark.parametrize("major", [*OLDER_MAJORS, pytest.param(19, marks=NEEDS_19)])
 def test_move_read_erase_back_up_and_restore(major, server, fresh_settings, tmp_path):
     with closing(SiteLakeService()) as service:
         server.sql("CREATE DATABASE shop")
@@ -69,6 +74,7 @@ def test_move_read_erase_back_up_and_restore(major, server, fresh_settings, tmp_
         assert shop.sql("TABLE history.orders ORDER BY id") == orders
 
 
+@NEEDS_ENGINES
 @pytest.mark.parametrize("major", [17])
 def test_without_a_superuser_both_remedies_for_statistics_work(server, fresh_settings, tmp_path):
     server.sql("CREATE ROLE owner LOGIN PASSWORD 'a-password'; ALTER DATABASE postgres OWNER TO owner")

@@ -12,6 +12,9 @@ from tests.support.servers.older_postgres import OPTIONS
 from tiering.backup.stores.postgres.programs import find_programs, major_version
 from tiering.embedded.processes import chown_to_nobody, run_tool
 
+NEEDS_19 = pytest.mark.skipif(not shutil.which("postgres-19"), reason="needs postgres-19 on PATH")
+"""`make engines` does not fetch PostgreSQL 19. Link its server under that name, with its other programs beside it."""
+
 
 def find_fetched(major):
     """Return the directory of conda-forge's programs or, without them, of installed ones."""
