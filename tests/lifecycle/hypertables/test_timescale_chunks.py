@@ -62,6 +62,7 @@ def test_chunks_are_copied_in_pieces_with_their_uncompressed_rows(site, hypertab
 
 
 def test_the_copy_ignores_that_the_owner_declares_inserts_as_sorted(bars):
+    """Only TimescaleDB 2.23 to 2.25 lose rows with this setting, so later versions pass in any case."""
     [(database,)] = bars.sql("SELECT current_database()")
     bars.sql(f"ALTER DATABASE {database} SET timescaledb.enable_direct_compress_insert_client_sorted = on")
     assert bars.export().code == 0
