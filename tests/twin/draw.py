@@ -129,7 +129,10 @@ def _insert_updates(random, groups, count, writes):
         if number == erasure_number:
             group.append(op.Erase())
         elif random.random() < 0.2:
-            group = [op.Backup(), *group, op.Restore()]
+            # A row that a move takes to the lake after the backup may outlive the restore, by design.
+            has_moves = interruption in ("overtake", "kill and move")
+            group.insert(1 if has_moves else 0, op.Backup())
+            group.append(op.Restore())
         if random.random() < 0.5:
             group += [_draw_change(random, "documents", writes), op.Move("merge", 2)][: random.randint(0, 2)]
             group.append(op.UndoUpdate(random.randint(1, CHANGES_MAX) if random.random() < 0.3 else 0))
