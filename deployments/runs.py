@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import closing
+from datetime import datetime
 
 from tiering.config.prefect_api import UNFINISHED, URL, VARIABLES, Entry, PrefectServer, read_mark
 from tiering.errors import SettingsError
@@ -56,14 +57,20 @@ def reconcile(server: PrefectServer, pool: str) -> int:
     return count
 
 
-def reconcile_worker(server: PrefectServer, worker: str) -> int:
-    """Mark the unfinished flow runs of one dead worker as Crashed, and return their number."""
+def reconcile_worker(server: PrefectServer, worker: str, repeat_at: datetime | None = None) -> int:
+    """Mark the unfinished flow runs of one dead worker as Crashed, and return their number.
+
+    Its interrupted backups start again at `repeat_at`, or at once if that is None.
+    """
     deployments = server.read_own_deployments()
     runs = read_runs(server, deployments, [*UNFINISHED, "PAUSED"])
-    return _end_abandoned(server, deployments, [run for run in runs if run["labels"].get(WORKER_LABEL) == worker])
+    own_runs = [run for run in runs if run["labels"].get(WORKER_LABEL) == worker]
+    return _end_abandoned(server, deployments, own_runs, repeat_at)
 
 
-def _end_abandoned(server: PrefectServer, deployments: Collection[Entry], runs: list[Entry]) -> int:
+def _end_abandoned(
+    server: PrefectServer, deployments: Collection[Entry], runs: list[Entry], repeat_at: datetime | None = None
+) -> int:
     """Mark the flow runs of dead workers as Crashed, and return how many were marked.
 
     Interrupted backups and test restores are started again, because their next scheduled run may be days away.
@@ -75,7 +82,9 @@ def _end_abandoned(server: PrefectServer, deployments: Collection[Entry], runs: 
     for run in runs:
         # The new run is not `auto_scheduled`, so a backup that kills its worker is repeated only once.
         if run["deployment_id"] in backup_ids and run["auto_scheduled"] and run["state_type"] != "CANCELLING":
-            state = {"type": "SCHEDULED", "message": f"Repeats {run['name']}, whose worker exited."}
+            state: Entry = {"type": "SCHEDULED", "message": f"Repeats {run['name']}, whose worker exited."}
+            if repeat_at:
+                state["state_details"] = {"scheduled_time": repeat_at.isoformat()}
             path = f"/deployments/{run['deployment_id']}/create_flow_run"
             server.request("POST", path, {"state": state, "parameters": run["parameters"]})
     return count

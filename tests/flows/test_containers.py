@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from prefect.client.schemas.objects import StateType
 
+from deployments.runs import WORKER_LABEL, read_runs
+from deployments.runtime.abandoned import REPEAT_DELAY
 from deployments.runtime.health import NOT_READY
 from tests.flows.workers import WorkerProcesses, launched, running, state_type
 from tests.support.setups.flow_runs import PROJECT, environment
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import run_program, wait_until
+from tiering.config.prefect_api import PrefectServer
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, inherited_environment, is_running
 from tiering.settings import Settings
@@ -55,6 +60,25 @@ def test_a_worker_is_ready_only_if_it_can_work_and_ends_its_runs_when_stopped(
         wait_until(lambda: not is_running(program), "the worker to exit")
     assert state_type(processes.client, run) is StateType.CRASHED
     assert processes.client.read_flow_run(run).state.message == "The worker exited before the run finished."
+
+
+def test_a_stopped_workers_scheduled_backup_is_repeated_after_the_rollout(
+    processes: WorkerProcesses, prefect_environment: dict[str, str]
+) -> None:
+    with closing(PrefectServer(prefect_environment)) as server:
+        backup = server.request("GET", "/deployments/name/backup/lake-full")
+        server.request("POST", f"/deployments/{backup['id']}/schedule", {"min_runs": 1, "max_runs": 1})
+        lost = f"/flow_runs/{read_runs(server, [backup], ['SCHEDULED'])[0]['id']}"
+        server.request("PATCH", f"{lost}/labels", {WORKER_LABEL: "stopped"})
+        server.request("POST", f"{lost}/set_state", {"state": {"type": "PENDING"}, "force": True})
+
+        stopped_at = datetime.now(UTC)
+        command = launched(PROJECT, "deployments.runtime.abandoned", "stopped")
+        assert run_program(command, processes.project, processes.variables).returncode == 0
+        assert server.request("GET", lost)["state_type"] == "CRASHED"
+        [repeat] = [run for run in read_runs(server, [backup], ["SCHEDULED"]) if not run["auto_scheduled"]]
+        server.request("DELETE", f"/flow_runs/{repeat['id']}")  # the other tests' workers must not take it
+    assert stopped_at <= datetime.fromisoformat(repeat["expected_start_time"]) - REPEAT_DELAY <= datetime.now(UTC)
 
 
 def test_a_worker_without_its_policy_exits_before_it_polls(processes: WorkerProcesses) -> None:
