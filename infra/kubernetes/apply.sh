@@ -3,7 +3,7 @@
 # Usage: apply.sh [--restart]     --restart also replaces unchanged pods, so that they read a changed secret.
 #
 # `kubectl apply -k` would replace everything at once, including the only pod with the archivers and the monitor.
-# This script applies the same manifests in three steps, and stops at the first that fails.
+# This script applies the same manifests in four steps, and stops at the first that fails.
 set -euo pipefail
 
 [[ $# -le 1 && ${1:---restart} == --restart ]] || { echo "usage: $0 [--restart]" >&2; exit 2; }
@@ -33,26 +33,46 @@ roll_out() {
   done
 }
 
-wait_for_job() {
-  local conditions deadline=$((SECONDS + 1800))
+# Usage: run_job NAME WHAT, with the Job on the standard input.
+run_job() {
+  local pods=job-name=$1 deadline=$((SECONDS + 1800)) state failures reported=
+  kubectl apply -f -
   while ((SECONDS < deadline)); do
-    conditions=$(kubectl -n tiering get job install -o jsonpath='{.status.conditions[?(@.status=="True")].type}')
-    case $conditions in
+    state=$(kubectl -n tiering get job "$1" -o jsonpath='{.status.failed}:{.status.conditions[?(@.status=="True")].type}')
+    state+=$(kubectl -n tiering get pods -l "$pods" -o jsonpath='{..state.waiting.reason}')
+    case $state in
       *Complete*) return ;;
-      *Failed*) fail "The installation job has failed" job-name=install ;;
+      *Failed* | *FailureTarget*) fail "$2 has failed" "$pods" ;;
+      *ImagePullBackOff* | *InvalidImageName* | *ErrImageNeverPull*) fail "$2 cannot pull the image" "$pods" ;;
+      *CreateContainerConfigError*) fail "$2 lacks a secret or one of its keys" "$pods" ;;
     esac
+    failures=${state%%:*}
+    if [[ $failures != "$reported" ]]; then
+      echo "$2 will try again, because a server may still be starting. Its attempts ended with:" >&2
+      kubectl -n tiering logs -l "$pods" --tail=2 >&2 || true
+      reported=$failures
+    fi
     sleep 2
   done
-  fail "The installation job has not finished in 30 minutes" job-name=install
+  fail "$2 has not finished in 30 minutes" "$pods"
 }
 
-echo "== Prefect and the installation job"
-kubectl -n tiering delete job install --ignore-not-found --cascade=foreground
-roll_out "$name notin (install, worker, services, guard)"
+echo "== the image, the settings and the policy"
+kubectl -n tiering delete job check install --ignore-not-found --cascade=foreground
+kubectl apply -f - -l "$name notin (install, prefect, exports, monitoring, worker, services, guard)" <<< "$manifests"
+job=
 if grep -qx 'kind: Job' <<< "$manifests"; then # the component `standby` has none
-  kubectl apply -f - -l "$name=install" <<< "$manifests"
-  wait_for_job
+  job=$(kubectl create -f - -l "$name=install" --dry-run=client -o yaml <<< "$manifests")
+  # The installation job with another command, so that it has the user's patches too.
+  kubectl patch --local -f - -o yaml <<< "$job" -p '
+    metadata: {name: check}
+    spec: {template: {spec: {containers: [{name: install, command: [python, -m, deployments.health, settings]}]}}}' |
+    run_job check "The check"
+  kubectl -n tiering delete job check
 fi
+echo "== Prefect and the installation job"
+roll_out "$name notin (install, worker, services, guard)"
+if [[ $job ]]; then run_job install "The installation job" <<< "$job"; fi
 echo "== the workers"
 roll_out "$name=worker"
 echo "== the services"

@@ -1,7 +1,7 @@
 # Prefect's Kubernetes worker. It creates a Job for each run and moves no data itself.
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: exports}
+metadata: {name: exports, labels: {app.kubernetes.io/name: exports}}
 spec:
   replicas: 1
   selector: {matchLabels: {app.kubernetes.io/name: exports}}

@@ -1,7 +1,7 @@
 # Both run in one pod, like one Compose host: Prometheus has no login, so only the Grafana beside it can reach it.
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: monitoring}
+metadata: {name: monitoring, labels: {app.kubernetes.io/name: monitoring}}
 spec:
   replicas: 1
   strategy: {type: Recreate}

@@ -1,6 +1,6 @@
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: prefect}
+metadata: {name: prefect, labels: {app.kubernetes.io/name: prefect}}
 spec:
   replicas: 1
   strategy: {type: Recreate}
