@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix oldest newest lowest engines client installed compose image clean moved
+.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix oldest newest lowest engines client installed compose image kubernetes clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -22,10 +22,12 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 # If set, `make demo` shows every scene, and `make bench` and `make faults` run at full size, which takes hours.
 FULL ?=
-# If set, `make demo` and `make compose` leave everything running.
+# If set, `make demo`, `make compose` and `make kubernetes` leave everything running.
 KEEP ?=
 # If set, `make compose` and `make image` pull the real third-party images instead of building stand-ins.
 PULL ?=
+# If set, `make kubernetes` uses kind, the real operators and the real images instead of a local node with stand-ins.
+KIND ?=
 # Number of mover kills in `make faults`; the other campaigns scale with it (1000 is full size). Empty: the default.
 N ?=
 # Minutes of two cores that `make test-slow` spends on the changed code, by the recorded costs.
@@ -236,6 +238,9 @@ compose: $(TEST_STAMP) ## install, move, back up, lose and recover on Docker Eng
 image: $(TEST_STAMP) ## run the same image with external stores, and kill its worker's processes; needs root (PULL=1)
 	@$(VENV)/bin/tiering servers install >/dev/null
 	exec $(ON_ENGINE) tests/infra/first_run.py
+
+kubernetes: $(TEST_STAMP) ## install, change, break, upgrade and recover on a one-node cluster; needs root (KIND=1, KEEP=1, T=step)
+	@exec $(PY) -m tests.cluster $(if $(KIND),--kind) $(if $(KEEP),--keep) $(PY) -m pytest -q -s -x --tb=short -k "$$T" tests/cluster/journey.py
 
 clean: ## stop the stack, and delete the environment and all data; FORCE=1: even the only copy of your rows
 	@[ -n "$(FORCE)" ] || [ ! -d .stack ] || [ ! -x $(PY) ] || $(PY) -m tiering.monitor.ownership

@@ -23,7 +23,9 @@ def serving(server: socketserver.BaseServer) -> Iterator[int]:
 
 
 @contextmanager
-def http_receiver(status: int = 200) -> Iterator[tuple[int, list[dict[str, Any]]]]:
+def http_receiver(
+    status: int = 200, address: tuple[str, int] = ("127.0.0.1", 0)
+) -> Iterator[tuple[int, list[dict[str, Any]]]]:
     got: list[dict[str, Any]] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -36,7 +38,7 @@ def http_receiver(status: int = 200) -> Iterator[tuple[int, list[dict[str, Any]]
         def log_message(self, *args: Any) -> None:
             return
 
-    with serving(ThreadingHTTPServer(("127.0.0.1", 0), Handler)) as port:
+    with serving(ThreadingHTTPServer(address, Handler)) as port:
         yield port, got
 
 
