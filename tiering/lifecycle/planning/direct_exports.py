@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
+from psycopg2.extensions import connection as Connection
+
 from tiering.lifecycle.plan import in_place as limits
 from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.moves import passes_warm_tier
@@ -54,25 +56,36 @@ def choose_routes(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: 
     leaving_moves = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
     if not leaving_moves or not dataset.table or dataset.parent:
         return {}
-    routes = dict.fromkeys(leaving_moves, Route.BATCHES)
     with stores.hot.transaction("inspect", dataset.table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if not catalog.is_heap(connection, dataset.table) or is_hypertable(connection, dataset.table):
+        if not _is_ordinary_table(connection, dataset):
             return {}
-        if not allows_direct_export(stores, dataset) or dataset.children or dataset.route == "batches":
-            return routes
-        # The backup that lets rows leave the table may lack the newest. In the warm tier, they wait for another one.
-        if dataset.wait_for_backup:
-            return routes
-        size_bytes_min = 0 if dataset.route == "prefer_in_place" else limits.SIZE_BYTES_MIN
-        wal_budget = stores.policies.budget.wal_bytes
-        fitting_moves = {
-            move.unit: move
-            for move in leaving_moves
-            if move.size_bytes >= size_bytes_min
-            and limits.is_expected_to_fit(move.row_count, move.size_bytes, wal_budget)
-        }
-        if not fitting_moves or in_place.find_obstacle(connection, dataset):
-            return routes
-    for unit in select_exportable_units(stores, dataset, list(fitting_moves), now):
-        routes[fitting_moves[unit]] = Route.IN_PLACE
-    return routes
+    exports = select_exports_in_place(stores, dataset, leaving_moves, now)
+    return dict.fromkeys(leaving_moves, Route.BATCHES) | dict.fromkeys(exports, Route.IN_PLACE)
+
+
+def select_exports_in_place(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: datetime) -> list[Move]:
+    """Return the moves that export their rows in place. The database is read only if the policy and a size allow it."""
+    if not allows_direct_export(stores, dataset) or dataset.children or dataset.route == "batches":
+        return []
+    # The backup that lets rows leave the table may lack the newest. In the warm tier, they wait for another one.
+    if dataset.wait_for_backup:
+        return []
+    size_bytes_min = 0 if dataset.route == "prefer_in_place" else limits.SIZE_BYTES_MIN
+    wal_budget = stores.policies.budget.wal_bytes
+    fitting_moves = {
+        move.unit: move
+        for move in moves
+        if move.transition is Transition.HOT_TO_WARM
+        and move.size_bytes >= size_bytes_min
+        and limits.is_expected_to_fit(move.row_count, move.size_bytes, wal_budget)
+    }
+    if not fitting_moves:
+        return []
+    with stores.hot.transaction("inspect", dataset.table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        if not _is_ordinary_table(connection, dataset) or in_place.find_obstacle(connection, dataset):
+            return []
+    return [fitting_moves[unit] for unit in select_exportable_units(stores, dataset, list(fitting_moves), now)]
+
+
+def _is_ordinary_table(connection: Connection, dataset: Dataset) -> bool:
+    return catalog.is_heap(connection, dataset.table) and not is_hypertable(connection, dataset.table)

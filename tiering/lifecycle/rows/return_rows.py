@@ -251,10 +251,7 @@ def resume_autovacuum(stores: Stores, dataset: Dataset) -> None:
 
     If a table is locked, the next run tries again.
     """
-    with (
-        suppress(errors.CommitConflict),
-        stores.hot.transaction("resume autovacuum of", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
-    ):
+    with suppress(errors.CommitConflict), stores.hot.transaction("resume autovacuum of", dataset.name) as connection:
         sealed.resume_autovacuum(connection, dataset)
 
 

@@ -131,11 +131,9 @@ def _open_sealed_table(context: MoveContext) -> str:
         stores.ledger.require_lease(ledger, context.record)
         partition = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
         if partition is None:
-            table = sealed.create_sealed(connection, dataset, unit)
             # If the rows stay in the database after all, `finish_interrupted_moves` reverts this in the next run.
-            if passes_warm_tier(dataset, unit, context.now):
-                sealed.postpone_autovacuum(connection, table)
-            return table
+            is_bound_for_lake = passes_warm_tier(dataset, unit, context.now)
+            return sealed.create_sealed(connection, dataset, unit, postpones_autovacuum=is_bound_for_lake)
         # With two databases, the previous generation's sealed table stays attached until it is retired.
         if unit.generation > 1 and partition.name != partitions.hot_partition(unit):
             raise errors.CommitConflict(

@@ -20,7 +20,7 @@ from tiering.lifecycle.plan.space import (
     estimate_move,
     with_single_copy,
 )
-from tiering.lifecycle.planning.direct_exports import choose_routes
+from tiering.lifecycle.planning.direct_exports import select_exports_in_place
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.space.kinds import space_of
@@ -143,9 +143,8 @@ def _estimate_plan(stores: Stores, plan: Plan) -> tuple[dict[Move, SpaceCost], s
     space = space_of(stores, dataset)
     profile = space.read_profile(plan.moves)
     needs_sample = stores.policies.budget.disk_bytes or profile.writes_oplog
-    routes = choose_routes(stores, dataset, plan.moves, plan.now)
-    with_lake = Route.IN_PLACE in routes.values()
-    sizes = space.sample_rows(plan.moves, with_lake=with_lake) if plan.moves and needs_sample else RowSizes()
+    routes = dict.fromkeys(select_exports_in_place(stores, dataset, plan.moves, plan.now), Route.IN_PLACE)
+    sizes = space.sample_rows(plan.moves, with_lake=bool(routes)) if plan.moves and needs_sample else RowSizes()
     profiles = {move: profile.for_route(routes.get(move)) for move in plan.moves}
     costs = {
         move: estimate_move(dataset, profiles[move], sizes, move, *_count_moved_rows(stores, move))

@@ -27,8 +27,7 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.plan import in_place as limits
-from tiering.lifecycle.plan.in_place import Route
-from tiering.lifecycle.planning.direct_exports import allows_direct_export, choose_routes
+from tiering.lifecycle.planning.direct_exports import select_exports_in_place
 from tiering.lifecycle.rows.batches import TABLE_LOCK_MS
 from tiering.lifecycle.schema.table_layout import require_batches_movable
 from tiering.lifecycle.stores.table_space import ROW_HEADER_BYTES
@@ -67,10 +66,10 @@ def exports_rows(context: MoveContext) -> bool:
 def _is_route_open(context: MoveContext) -> bool:
     record = context.record
     # Only the warm table's index keeps a forced move from taking rows with duplicate keys to the lake.
-    if record.forced_because or not allows_direct_export(context.stores, context.dataset):
+    if record.forced_because:
         return False
     move = Move(record.unit, record.transition, record.row_count, record.bytes_before)
-    return choose_routes(context.stores, context.dataset, [move], context.now).get(move) is Route.IN_PLACE
+    return bool(select_exports_in_place(context.stores, context.dataset, [move], context.now))
 
 
 class RowExport(SinglePassTransitionEffects):

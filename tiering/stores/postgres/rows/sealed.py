@@ -52,12 +52,14 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
         for c in columns
     )
     sealed_table = partitions.sealed_parent(dataset.name)
-    late_table = partitions.late_partition(connection, dataset)
     if not partitions.relation_exists(connection, sealed_table):
         time = sql.Identifier(dataset.time_column)
         execute_format(connection, "CREATE TABLE {} ({}) PARTITION BY RANGE ({})", sealed_table, columns_sql, time)
         partitions.copy_collations(connection, sealed_table, dataset.table)
-    if dataset.parent and not partitions.relation_exists(connection, late_table):
+    if not dataset.parent:
+        return [sealed_table]
+    late_table = partitions.late_partition(connection, dataset)
+    if not partitions.relation_exists(connection, late_table):
         key = column_list(list(dict.fromkeys((dataset.time_column, *dataset.key))))
         execute_format(connection, "CREATE TABLE {} (LIKE {})", late_table, sealed_table)
         index_kind = sql.SQL("INDEX" if dataset.append_only else "UNIQUE INDEX")
@@ -66,43 +68,39 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
             connection, "CREATE INDEX ON {} ({})", late_table, column_list(foreign_key(connection, dataset).columns)
         )
         execute_format(connection, _DELETABLE, late_table)
-    return [sealed_table, late_table] if dataset.parent else [sealed_table]
+    return [sealed_table, late_table]
 
 
-def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
+def create_sealed(connection: Connection, dataset: Dataset, unit: Unit, *, postpones_autovacuum: bool = False) -> str:
     """Create the holding table for a time range's rows during their move, and return its name.
 
     The table starts out writable and without indexes, and its rows are visible to queries.
+    `postpones_autovacuum` keeps autovacuum from processing the new rows, which is wasted work if the table is dropped
+    soon. Autovacuum is not disabled, because it must still remove deleted rows, such as those of an erasure.
     """
     table = partitions.hot_partition(unit)
     parent = partitions.sealed_parent(dataset.name)
     lock_exclusively(connection, parent)
     partitions.create_partition(connection, table, parent, unit, dataset)
-    execute_format(connection, _DELETABLE, table)
+    statement = _DELETABLE
+    if postpones_autovacuum:
+        statement += f""", SET (autovacuum_vacuum_insert_threshold = -1,
+                                toast.autovacuum_vacuum_insert_threshold = -1, {_NEVER_ANALYZE})"""
+    execute_format(connection, statement, table)
     return table
 
 
-def postpone_autovacuum(connection: Connection, table: str) -> None:
-    """Keep autovacuum from processing a table's new rows, which is wasted work if the table is dropped soon.
-
-    Autovacuum is not disabled, because it must still remove deleted rows, such as those of an erasure.
-    """
-    statement = """ALTER TABLE {} SET (autovacuum_vacuum_insert_threshold = -1,
-                                       toast.autovacuum_vacuum_insert_threshold = -1, {})"""
-    execute_format(connection, statement, table, sql.SQL(_NEVER_ANALYZE))
-
-
 def resume_autovacuum(connection: Connection, dataset: Dataset, table: str = "") -> None:
-    """Revert `postpone_autovacuum` on a dataset's holding tables and warm partitions, or only on `table`."""
+    """Revert `postpones_autovacuum` on a dataset's holding tables and warm partitions, or only on `table`."""
     query = """SELECT nspname || '.' || relname FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid
                JOIN pg_namespace n ON n.oid = relnamespace
                WHERE inhparent IN (to_regclass(%s), to_regclass(%s)) AND %s = ANY(reloptions)"""
     parents = partitions.sealed_parent(dataset.name), partitions.warm_parent(dataset.name)
-    statement = """ALTER TABLE IF EXISTS {} RESET (autovacuum_vacuum_insert_threshold,
+    statement = """SET LOCAL lock_timeout = {}; ALTER TABLE IF EXISTS {} RESET (autovacuum_vacuum_insert_threshold,
                        toast.autovacuum_vacuum_insert_threshold, autovacuum_analyze_threshold)"""
     for (name,) in fetch(connection, query, (*map(partitions.regclass, parents), _NEVER_ANALYZE)):
         if not table or name == table:
-            execute_format(connection, statement, name)
+            execute_format(connection, statement, sql.Literal(LOCK_TIMEOUT_MS), name)
 
 
 def seal_late_table(connection: Connection, child: Dataset, unit: Unit) -> str:
