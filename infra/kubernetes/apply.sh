@@ -10,6 +10,11 @@ set -euo pipefail
 restart=${1:-}
 manifests=$(kubectl kustomize "$(dirname "$0")")
 name=app.kubernetes.io/name
+if [[ -e $(dirname "$0")/policy/policies.yaml && $manifests != *own-policy/policies.yaml* ]]; then
+  echo "policy/policies.yaml exists, but the pods would use the image's policy. Nothing was changed." >&2
+  echo "Add \`policy\` to the components in $(dirname "$0")/kustomization.yaml, or remove that policy file." >&2
+  exit 1
+fi
 
 # Usage: fail WHAT SELECTOR
 fail() {
@@ -72,8 +77,12 @@ if grep -qx 'kind: Job' <<< "$manifests"; then # the component `standby` has non
 fi
 echo "== Prefect and the installation job"
 roll_out "$name notin (install, worker, services, guard)"
-if [[ $job ]]; then run_job install "The installation job" <<< "$job"; fi
+if [[ $job ]]; then
+  run_job install "The installation job" <<< "$job"
+  kubectl -n tiering logs -l job-name=install --tail=20 || true # it names the buckets that it has created
+fi
 echo "== the workers"
 roll_out "$name=worker"
 echo "== the services"
 roll_out "$name in (services, guard)"
+echo "The deployment has finished."

@@ -40,6 +40,7 @@ BACKUP_S3_PORT = 8333
 WEBHOOK_PORT = 8080
 IN_WORKER = "kubectl -n tiering exec deploy/worker --"
 RETURNS = "  returns: {class: shop, time_column: ts, key: [id, ts], unit: 1d, schema: returns.sql}\n"
+MISTYPED_TABLE = "  typo: {class: shop, table: public.typo, time_column: ts, key: [id], unit: 1d}\n"
 HOLD_UP_MOVES = """
 cursor.execute("SET application_name = 'hold up'; BEGIN; LOCK TABLE tiering.unit IN SHARE MODE; SELECT pg_sleep(3600)")
 """
@@ -240,6 +241,18 @@ def test_broken_rollout(host: Host) -> None:
     refused = host.attempt(APPLY)
     edit(host, KUSTOMIZATION, "newTag: mistyped-", "newTag: ")
     assert (refused.returncode, "cannot pull the image" in refused.stderr) == (1, True), refused
+    assert list_ready(host, "prefect", "worker", "services") == healthy
+
+    edit(host, KUSTOMIZATION, "[prefect, policy]", "[prefect]")
+    refused = host.attempt(APPLY)
+    edit(host, KUSTOMIZATION, "[prefect]", "[prefect, policy]")
+    assert (refused.returncode, "Add `policy`" in refused.stderr) == (1, True), refused
+
+    edit(host, f"{COMPONENT}/policies.yaml", RETURNS, RETURNS + MISTYPED_TABLE)
+    refused = host.attempt(APPLY)
+    edit(host, f"{COMPONENT}/policies.yaml", MISTYPED_TABLE, "")
+    assert (refused.returncode, "no such table" in refused.stderr) == (1, True), refused
+    assert "will try again" not in refused.stderr
     assert list_ready(host, "prefect", "worker", "services") == healthy
 
     edit(host, f"{COMPONENT}/policies.yaml", "hot_to_warm: 7d", "hot_to_warm: 7 parsecs")

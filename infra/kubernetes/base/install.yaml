@@ -5,7 +5,7 @@ kind: Job
 metadata: {name: install, labels: {app.kubernetes.io/name: install}}
 spec:
   backoffLimit: 10 # the stores and the Prefect server may still be starting
-  podFailurePolicy: # invalid settings or an invalid policy will not get better
+  podFailurePolicy: # invalid settings, or a policy that does not fit the tables, will not get better
     rules: [{action: FailJob, onExitCodes: {operator: In, values: [3]}}]
   ttlSecondsAfterFinished: 86400
   template:
@@ -26,7 +26,14 @@ spec:
           command:
             - sh
             - -c
-            - python -m deployments.health settings && tiering install && exec python -m deployments.apply /app
+            - |
+              python -m deployments.health settings || exit
+              result=$(tiering install --json) || case $result in
+                *'"PolicyError"'* | *'"SchemaMismatch"'* | *'has no such table'*) exit 3 ;;
+                *) exit 1 ;;
+              esac
+              echo "$result"
+              exec python -m deployments.apply /app
           envFrom: [{secretRef: {name: tiering}}]
           env: # overrides values from a .env written for another environment
             - {name: PREFECT_HOME, value: /tmp/prefect}
