@@ -1,6 +1,6 @@
 """`python -m deployments.runtime.abandoned WORKER …`: end the flow runs of workers that have just exited.
 
-A Prefect worker that is told to stop leaves its runs in the state Running, although their processes end with it.
+When a Prefect worker is stopped, it leaves its runs in the state Running, although their processes end with it.
 """
 
 from __future__ import annotations

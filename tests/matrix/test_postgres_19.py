@@ -81,6 +81,7 @@ def list_remedies(shop):
 
 def test_a_backup_without_the_programs_is_kept_for_a_later_test_restore(create_database, fresh_settings, tmp_path):
     if find_programs(19):
+        # The test needs a machine that lacks these programs, and Tiering also searches the system's directories.
         pytest.skip("Tiering finds the programs of PostgreSQL 19 here")
     shop = Shop.create(create_database("unproven"), fresh_settings, tmp_path)
     shop.set_policy((", cold_rows: read", ""))
