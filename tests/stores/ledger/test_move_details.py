@@ -10,11 +10,11 @@ from tiering.stores.ledger.records import MoveKind, MoveRecord
 
 RELEASED_KEYS = """
 accepted before checked chunks_stamp class_before copied_at_check copied_bytes delete etag expired_at field_id_max
-fingerprint given_back has_validation ids is_discard is_unequal keep_until kept_fingerprint key late mark
-outdated_at overdue_at partition partition_definition partition_objects print quarantined_at replaced reserved_bytes
-restored_count row_bytes_max rows selected sha256 skipped_count sources stage stamp storage_class
-suppressed_triggers table_identity tier time_format time_zone undone unsettled untyped unusual update_digest
-updated_field_ids written_columns
+fingerprint given_back has_validation hot_mark_number ids is_discard is_oversized is_unequal keep_until
+kept_fingerprint key late mark outdated_at overdue_at partition partition_definition partition_objects print
+quarantined_at reopened_count replaced reserved_bytes restored_count row_bytes_max rows rows_stamp selected sha256
+skipped_count sources stage stamp storage_class suppressed_triggers table_identity tier time_format time_zone undone
+unsettled untyped unusual update_digest updated_field_ids written_columns
 """.split()  # noqa: SIM905
 
 
