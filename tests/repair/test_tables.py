@@ -245,6 +245,30 @@ def test_a_person_who_was_erased_in_another_spelling_does_not_return(shop):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("steps", ["erase delete", "delete erase", "untier erase"])
+def test_cold_rows_return_or_are_reported_if_an_erasure_has_deleted_their_file(shop, steps):
+    shop.move("orders", "hot-to-warm", "warm-to-cold")
+    before = shop.back_up()
+    for step in steps.split():
+        if step == "erase":
+            shop.erase("buyer-number-3")
+        elif step == "delete":
+            shop.ok("delete", "orders", "--where", "id < 10")
+        else:  # the new file has the same generation as the old one
+            shop.ok("untier", "orders")
+            shop.own(delete_orders("id < 10"))
+            shop.ok("untier", "orders", "--resume-tiering")
+            shop.move("orders", "hot-to-warm", "warm-to-cold")
+    result = shop.repair("orders", before, "--where", "id < 10")
+    if steps == "erase delete":
+        assert result["unchecked"] == []
+        shop.assert_same_answer(*FAMILY)
+    else:
+        assert "orders/2025-01-01" in result["unchecked"]
+        assert any("an erasure then deleted its earlier Parquet file" in warning for warning in result["warnings"])
+
+
+@pytest.mark.slow
 def test_an_erased_person_does_not_return_to_the_table_that_a_subject_refers_to(shop):
     shop.both(
         """CREATE TABLE users (id varchar(20) PRIMARY KEY); INSERT INTO users SELECT DISTINCT buyer FROM orders;

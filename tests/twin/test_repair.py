@@ -92,9 +92,11 @@ def running_writer(shop):
 
 
 def move_some(shop, dice, dataset):
-    """Leave January hot, or take it to the warm tier or to the lake."""
-    for transition, at in [("hot-to-warm", ONLY_JANUARY), ("warm-to-cold", NOW)][: dice.randrange(3)]:
+    """Leave January hot, or take it to the warm tier or to the lake. Return whether it is in the lake."""
+    steps = [("hot-to-warm", ONLY_JANUARY), ("warm-to-cold", NOW)][: dice.randrange(3)]
+    for transition, at in steps:
         shop.move(dataset, transition, at=at)
+    return len(steps) == 2
 
 
 def move_and_erase(shop, dice, dataset, person):
@@ -119,7 +121,8 @@ def test_a_family_equals_its_twin_after_each_repair(shop):
         shop.both(
             f"""INSERT INTO orders (number, created_at)
                 VALUES ('new {number}', '{NOW}'), ('late {number}', '2025-01-09');
-                UPDATE orders SET customer = {number} WHERE id > 500 AND ({kind != "orders"} OR NOT {chosen});
+                UPDATE orders SET customer = {number} WHERE id > 500 AND ({kind != "orders"} OR NOT {chosen})
+                    AND created_at >= '2025-02-01'; -- a late row of January may have moved
                 {delete_orders(f"id BETWEEN 400 AND {410 + 10 * number} AND NOT {chosen}")}"""
         )
         move_and_erase(shop, dice, "orders", f"buyer-number-{number}")
@@ -148,7 +151,7 @@ def test_a_collection_equals_its_twin_after_each_repair(shop):
                 chosen = {"buyer": f"clicker-{divisor + 1}"}
                 shop.move("clicks", "hot-to-warm", at=ONLY_JANUARY)
             print(kind, chosen)
-            move_some(shop, dice, "clicks")
+            is_cold = move_some(shop, dice, "clicks")
             before = time_before_next_write(shop)
             options = []
             if kind == "delete":
@@ -166,7 +169,11 @@ def test_a_collection_equals_its_twin_after_each_repair(shop):
             move_and_erase(shop, dice, "clicks", f"clicker-{number}")
             for store in (StoreName.MONGODB, StoreName.POSTGRESQL):
                 wait_for_archive(shop, store, before)
-            [table] = shop.repair("clicks", before, "--where", json.dumps(chosen), *options)["tables"]
+            result = shop.repair("clicks", before, "--where", json.dumps(chosen), *options)
+            if kind == "all tiers" and is_cold:  # the erasure has deleted the only file that had these documents
+                assert "clicks/2025-01-01" in result["unchecked"]
+                database.twin.delete_many({**chosen, "at": {"$lt": datetime(2025, 2, 1, tzinfo=UTC)}})
+            [table] = result["tables"]
             assert table["counts"]["written"]
             assert shop.query("SELECT count(*) FROM clicks") == [(database.twin.count_documents({}),)]
             shop.move("clicks", "hot-to-warm", "merge")

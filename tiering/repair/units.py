@@ -6,7 +6,7 @@ moved back to the hot tier.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
@@ -20,6 +20,7 @@ from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import overlaps_any
 from tiering.repair.comparison import Comparison
 from tiering.stores.ledger.kept_ranges import list_ranges_kept_by
+from tiering.stores.ledger.reconciliation import committed_targets
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
@@ -54,8 +55,15 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
     begins = _find_touched_begins(comparison, dataset)
     records = [record for record in list_stored_units(comparison.side, dataset) if record.unit.begin in begins]
     successors = read_erased_objects(stores) if records and dataset.subject else {}
+    later_keys = _list_later_files(comparison, dataset, successors) if successors else set()
     for record in reversed(records):
         successor = successors.get(stores.key(record.location)) if record.tier is Tier.COLD else None
+        if successor in later_keys:
+            comparison.warnings.append(
+                f"{record.unit.name} was changed after that time, and an erasure then deleted its earlier Parquet "
+                "file. The repair cannot restore the rows or values that were only in that file."
+            )
+            comparison.unchecked.append(record.unit.name)
         try:
             if successor:  # an erasure has replaced the file, by one with the other people's rows
                 load(replace(record, location=stores.location(successor), sha256="", size_bytes=0))
@@ -65,6 +73,23 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
         except errors.NotFound as exc:
             comparison.warnings.append(f"The earlier rows of {record.unit.name} are not compared: {exc.cause}.")
             comparison.unchecked.append(record.unit.name)
+
+
+def _list_later_files(comparison: Comparison, dataset: Dataset, successors: Mapping[str, str | None]) -> set[str]:
+    """Return the S3 keys of the files that moves have written since the backup, as erasures have since renamed them.
+
+    An erasure records a time range's current file as the successor of all its older files. If the successor is one of
+    these keys, it lacks more than the erased rows, such as the rows that `tiering delete` has removed.
+    """
+    stores = comparison.stores
+    earlier_locations = _list_written_files(comparison.side, dataset)
+    keys = [stores.key(location) for location in _list_written_files(stores, dataset) - earlier_locations]
+    return {successor for key in keys if (successor := successors.get(key, key)) is not None}
+
+
+def _list_written_files(stores: Stores, dataset: Dataset) -> set[str]:
+    with stores.warm.transaction("list the files of", dataset.name, read_only=True) as connection:
+        return set(committed_targets(connection, dataset.name).values())
 
 
 def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[datetime]:
