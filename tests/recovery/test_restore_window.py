@@ -184,3 +184,26 @@ def test_an_erasure_removes_kept_objects_at_once_and_outlives_the_restore(instal
         assert (done.code, site.count("visits"), site.count("visits", "person = 'user-1'")) == (0, ROWS - 60, 0)
     else:
         assert done.code == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_moved_again", "has_backup"), [(False, False), (True, False), (True, True)])
+def test_the_file_of_a_later_move_does_not_count_as_the_rewrite_by_an_erasure(install, is_moved_again, has_backup):
+    site = install(WINDOW + LAKE_BACKUPS)
+    sweep(site, 3)
+    if has_backup:
+        site.ok("backup", "lake", "--no-prove")
+    with undone.in_postgres(site):
+        if is_moved_again:  # the new file has the same generation as the old one
+            untier(site)
+            site.sql("DELETE FROM visits WHERE seen_at < '2025-02-01' AND id % 2 = 0")
+            site.ok("untier", "visits", "--resume-tiering")
+            site.move("visits", "hot-to-warm", "warm-to-cold")
+        assert erase(site, user="user-1").code == 0
+
+    done = reconcile(site)
+
+    if is_moved_again and not has_backup:
+        assert (done.code, done.json["lost_rows"] > 0) == (3, True)
+    else:
+        assert (done.code, site.count("visits"), site.count("visits", "person = 'user-1'")) == (0, ROWS - 60, 0)

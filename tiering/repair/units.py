@@ -81,15 +81,15 @@ def _list_later_files(comparison: Comparison, dataset: Dataset, successors: Mapp
     An erasure records a time range's current file as the successor of all its older files. If the successor is one of
     these keys, it lacks more than the erased rows, such as the rows that `tiering delete` has removed.
     """
-    stores = comparison.stores
-    earlier_locations = _list_written_files(comparison.side, dataset)
-    keys = [stores.key(location) for location in _list_written_files(stores, dataset) - earlier_locations]
+    keys = _list_written_keys(comparison.stores, dataset) - _list_written_keys(comparison.side, dataset)
     return {successor for key in keys if (successor := successors.get(key, key)) is not None}
 
 
-def _list_written_files(stores: Stores, dataset: Dataset) -> set[str]:
+def _list_written_keys(stores: Stores, dataset: Dataset) -> set[str]:
     with stores.warm.transaction("list the files of", dataset.name, read_only=True) as connection:
-        return set(committed_targets(connection, dataset.name).values())
+        locations = committed_targets(connection, dataset.name).values()
+    # `stores.key` would refuse the URL of a move that wrote to a former bucket.
+    return {location.removeprefix(stores.location("")) for location in locations}
 
 
 def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[datetime]:

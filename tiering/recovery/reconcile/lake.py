@@ -156,7 +156,7 @@ class DatasetObjects:
         if self._run.is_ahead(self._run.hot_store):
             return next((file for file in candidates if self.take_object(file)), None)
         for file in candidates:
-            if self._is_rewrite_of(record, file.location) and self.take_object(file):
+            if self._is_rewrite_of(record, file) and self.take_object(file):
                 return file
         return self._substitute_object(record, candidates)
 
@@ -309,12 +309,33 @@ class DatasetObjects:
 
     def _is_rewritten(self, record: UnitRecord) -> bool:
         """Return whether an erasure has emptied a time range's Parquet file, or replaced it with a file that exists."""
-        location = self._run.stores.location(self._key_after_erasures(record.location))
-        is_listed = location != record.location and location in self.listed
-        return self.is_emptied(record) or (is_listed and self._is_rewrite_of(record, location))
+        if self.is_emptied(record):
+            return True
+        key = self._key_after_erasures(record.location)
+        location = self._run.stores.location(key)
+        unit = unit_of_key(self._run.dataset, key)
+        if location == record.location or location not in self.listed or unit is None:
+            return False
+        stat = self.listed[location]
+        file = LakeObject(unit, location, stat.size, nearest_class(stat.storage_class), is_unknown=True)
+        return self._is_rewrite_of(record, files.describe_object(self._run, file) or file)
 
-    def _is_rewrite_of(self, record: UnitRecord, location: str) -> bool:
-        """Return whether the file at `location` differs from the recorded Parquet file only in erased rows."""
-        unit = unit_of_key(self._run.dataset, self._run.stores.key(location))
-        is_same_generation = unit is not None and unit.generation == record.unit.generation
-        return is_same_generation and self._key_after_erasures(location) == self._key_after_erasures(record.location)
+    def _is_rewrite_of(self, record: UnitRecord, file: LakeObject) -> bool:
+        """Return whether `file` differs from the recorded Parquet file only in erased rows."""
+        key = self._key_after_erasures(record.location)
+        if file.unit.generation != record.unit.generation or self._key_after_erasures(file.location) != key:
+            return False
+        # Generations start again after `tiering untier`, so a later move can have written the same generation. An
+        # erasure keeps the move's ID in the file's footer.
+        return file.move_id <= self._last_move_ids.get((key, record.unit.generation), file.move_id)
+
+    @cached_property
+    def _last_move_ids(self) -> dict[tuple[str, int], int]:
+        """The last recorded move that wrote each file, by the file's key after all erasures and by its generation."""
+        move_ids = {}
+        prefix = self._run.stores.location("")
+        for move_id, location in sorted(self._targets.items()):
+            # A move that wrote to a former bucket keeps its URL, and so matches no key.
+            if unit := unit_of_key(self._run.dataset, location.removeprefix(prefix)):
+                move_ids[self._key_after_erasures(location), unit.generation] = move_id
+        return move_ids
