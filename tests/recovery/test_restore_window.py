@@ -207,3 +207,17 @@ def test_the_file_of_a_later_move_does_not_count_as_the_rewrite_by_an_erasure(in
         assert (done.code, done.json["lost_rows"] > 0) == (3, True)
     else:
         assert (done.code, site.count("visits"), site.count("visits", "person = 'user-1'")) == (0, ROWS - 60, 0)
+
+
+@pytest.mark.slow
+def test_the_rewrite_of_a_file_that_an_undone_merge_brought_back_is_no_loss(install):
+    site = install(WINDOW)
+    merge(site)
+    site.ok("undo", "visits/2025-01-01", "--at", NOW)
+    rows = site.count("visits", "person <> 'user-1'")
+    with undone.in_postgres(site):
+        assert erase(site, user="user-1").code == 0
+
+    done = reconcile(site)
+
+    assert (done.code, site.count("visits")) == (0, rows)

@@ -245,13 +245,17 @@ def test_a_person_who_was_erased_in_another_spelling_does_not_return(shop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("steps", ["erase delete", "delete erase", "untier erase"])
+@pytest.mark.parametrize("steps", ["erase delete", "erase archive delete", "delete erase", "untier erase"])
 def test_cold_rows_return_or_are_reported_if_an_erasure_has_deleted_their_file(shop, steps):
     shop.move("orders", "hot-to-warm", "warm-to-cold")
     before = shop.back_up()
     for step in steps.split():
         if step == "erase":
             shop.erase("buyer-number-3")
+        elif step == "archive":
+            shop.add_key("orders", "storage: {STANDARD_IA: 7mo}")
+            shop.move("orders", "archive")
+            assert shop.sql("SELECT FROM tiering.unit WHERE storage_class = 'STANDARD_IA'")
         elif step == "delete":
             shop.ok("delete", "orders", "--where", "id < 10")
         else:  # the new file has the same generation as the old one
@@ -260,7 +264,7 @@ def test_cold_rows_return_or_are_reported_if_an_erasure_has_deleted_their_file(s
             shop.ok("untier", "orders", "--resume-tiering")
             shop.move("orders", "hot-to-warm", "warm-to-cold")
     result = shop.repair("orders", before, "--where", "id < 10")
-    if steps == "erase delete":
+    if steps.startswith("erase"):
         assert result["unchecked"] == []
         shop.assert_same_answer(*FAMILY)
     else:

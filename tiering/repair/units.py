@@ -20,7 +20,7 @@ from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import overlaps_any
 from tiering.repair.comparison import Comparison
 from tiering.stores.ledger.kept_ranges import list_ranges_kept_by
-from tiering.stores.ledger.reconciliation import committed_targets
+from tiering.stores.ledger.reconciliation import written_files
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
@@ -60,8 +60,8 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
         successor = successors.get(stores.key(record.location)) if record.tier is Tier.COLD else None
         if successor in later_keys:
             comparison.warnings.append(
-                f"{record.unit.name} was changed after that time, and an erasure then deleted its earlier Parquet "
-                "file. The repair cannot restore the rows or values that were only in that file."
+                f"{record.unit.name} was changed after the time `--to`, and an erasure then deleted its earlier "
+                "Parquet file. The repair cannot restore the rows or values that were only in that file."
             )
             comparison.unchecked.append(record.unit.name)
         try:
@@ -76,7 +76,7 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
 
 
 def _list_later_files(comparison: Comparison, dataset: Dataset, successors: Mapping[str, str | None]) -> set[str]:
-    """Return the S3 keys of the files that moves have written since the backup, as erasures have since renamed them.
+    """Return the S3 keys of the files that moves have written since the backup, or of their rewrites by erasures.
 
     An erasure records a time range's current file as the successor of all its older files. If the successor is one of
     these keys, it lacks more than the erased rows, such as the rows that `tiering delete` has removed.
@@ -87,7 +87,7 @@ def _list_later_files(comparison: Comparison, dataset: Dataset, successors: Mapp
 
 def _list_written_keys(stores: Stores, dataset: Dataset) -> set[str]:
     with stores.warm.transaction("list the files of", dataset.name, read_only=True) as connection:
-        locations = committed_targets(connection, dataset.name).values()
+        locations = written_files(connection, dataset.name).values()
     # `stores.key` would refuse the URL of a move that wrote to a former bucket.
     return {location.removeprefix(stores.location("")) for location in locations}
 

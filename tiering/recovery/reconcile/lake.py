@@ -31,7 +31,7 @@ from tiering.recovery.reconcile import files
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.compacted import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
-from tiering.stores.ledger.reconciliation import committed_targets, erased_objects
+from tiering.stores.ledger.reconciliation import committed_targets, erased_objects, written_files
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ports import ObjectStat
 
@@ -323,18 +323,22 @@ class DatasetObjects:
     def _is_rewrite_of(self, record: UnitRecord, file: LakeObject) -> bool:
         """Return whether `file` differs from the recorded Parquet file only in erased rows."""
         key = self._key_after_erasures(record.location)
-        if file.unit.generation != record.unit.generation or self._key_after_erasures(file.location) != key:
+        # After an undo, only the key has the current generation. The footer, and so `file.unit`, has an older one.
+        unit = unit_of_key(self._run.dataset, self._run.stores.key(file.location))
+        if unit is None or unit.generation != record.unit.generation or self._key_after_erasures(file.location) != key:
             return False
-        # Generations start again after `tiering untier`, so a later move can have written the same generation. An
-        # erasure keeps the move's ID in the file's footer.
-        return file.move_id <= self._last_move_ids.get((key, record.unit.generation), file.move_id)
+        # Generations start again after `tiering untier`, so another move can have written the same generation. An
+        # erasure keeps the move's ID in the file's footer. The ID is 0 if the footer is unknown.
+        return file.move_id in (0, self._last_move_ids.get((key, unit.generation), file.move_id))
 
     @cached_property
     def _last_move_ids(self) -> dict[tuple[str, int], int]:
         """The last recorded move that wrote each file, by the file's key after all erasures and by its generation."""
+        with self._run.stores.warm.transaction("list objects of", self._run.dataset.name, read_only=True) as connection:
+            locations = written_files(connection, self._run.dataset.name)
         move_ids = {}
         prefix = self._run.stores.location("")
-        for move_id, location in sorted(self._targets.items()):
+        for move_id, location in sorted(locations.items()):
             # A move that wrote to a former bucket keeps its URL, and so matches no key.
             if unit := unit_of_key(self._run.dataset, location.removeprefix(prefix)):
                 move_ids[self._key_after_erasures(location), unit.generation] = move_id

@@ -25,6 +25,13 @@ def committed_targets(connection: Connection, dataset: str) -> dict[int, str]:
     return dict(fetch(connection, statement, (dataset, _OPEN, URL_SCHEME_PATTERN)))
 
 
+def written_files(connection: Connection, dataset: str) -> dict[int, str]:
+    """Like `committed_targets`, but without changes of the storage class, whose target is a file that existed."""
+    statement = """SELECT move_id, target FROM tiering.move
+                   WHERE dataset = %s AND state <> ALL(%s) AND target ~ %s AND target <> source"""
+    return dict(fetch(connection, statement, (dataset, _OPEN, URL_SCHEME_PATTERN)))
+
+
 def ever_trashed(connection: Connection, dataset: str) -> dict[tuple[str, str], bool]:
     """Return every old copy that a dataset's moves have replaced, and whether the copy has been deleted.
 
