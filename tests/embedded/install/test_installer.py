@@ -367,5 +367,6 @@ def test_a_shipped_lock_names_no_host_and_has_the_redis_of_the_containers(file):
     assert (lock.platform, lock.text()) == (file.stem, file.read_text())
     assert "://" not in file.read_text()
     assert versions.keys() >= {"postgresql", "redis-server", "mongodb"}
+    series = versions["redis-server"].rpartition(".")[0]  # the containers follow the security fixes of a series
     for manifest in ("compose.yaml", "kubernetes/stores/redis.yaml"):
-        assert f" redis:{versions['redis-server']}\n" in (PROJECT / "infra" / manifest).read_text()
+        assert f" redis:{series}\n" in (PROJECT / "infra" / manifest).read_text()
