@@ -13,6 +13,7 @@ from tiering.lifecycle.plan.compliance import (
     ErasureCertificate,
     ErasureRegistry,
     ErasureRequest,
+    direct_successors_of,
     successors_of,
 )
 from tiering.stores.ledger.compliance import erasure_certificate, erasure_rows
@@ -32,6 +33,11 @@ def read_erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dic
     return successors_of(
         compliance_records.read_compliance_records(stores, ErasedObjects, is_synchronized=is_synchronized)
     )
+
+
+def read_direct_successors(stores: Stores) -> dict[str, str | None]:
+    """Like `read_erased_objects`, but a replacement is named even if a later erasure has deleted it."""
+    return direct_successors_of(compliance_records.read_compliance_records(stores, ErasedObjects))
 
 
 def synchronize_records(stores: Stores) -> None:
