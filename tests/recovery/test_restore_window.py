@@ -224,29 +224,38 @@ def test_the_rewrite_of_a_file_that_an_undone_merge_brought_back_is_no_loss(inst
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("is_deleted", "has_backup"), [(False, False), (True, False), (True, True)])
-def test_erasures_that_empty_a_time_range_do_not_hide_an_earlier_delete(install, is_deleted, has_backup):
+@pytest.mark.parametrize(
+    ("removal", "has_backup"),
+    [("erase", False), ("delete", False), ("delete", True), ("untier", False), ("untier", True)],
+)
+def test_erasures_that_empty_a_time_range_do_not_hide_an_earlier_delete(install, removal, has_backup):
     site = install(WINDOW + LAKE_BACKUPS)
     in_range = "seen_at < '2025-02-01'"
-    site.ok("delete", "visits", "--where", f"{in_range} AND id % 10 > 2", "--reason", "test", "--yes", "--at", NOW)
+    others = "person NOT IN ('user-1', 'user-2')"
+    if removal == "erase":  # leave only one other person to erase
+        site.ok("delete", "visits", "--where", f"{in_range} AND id % 10 > 2", "--reason", "test", "--yes", "--at", NOW)
     sweep(site, 3)
-    other_rows = site.count("visits", "person NOT IN ('user-1', 'user-2')")
+    other_rows = site.count("visits", others)
     if has_backup:
         site.ok("backup", "lake", "--no-prove")
     with undone.in_postgres(site):
-        if is_deleted:
-            delete_user_0 = f"{in_range} AND person = 'user-0'"
-            site.ok("delete", "visits", "--where", delete_user_0, "--reason", "oops", "--yes", "--at", NOW)
-        else:
+        if removal == "erase":
             other_rows -= site.count("visits", "person = 'user-0'")
             assert erase(site, user="user-0").code == 0
+        elif removal == "delete":
+            site.ok("delete", "visits", "--where", f"{in_range} AND {others}", "--reason", "oops", "--yes", "--at", NOW)
+        else:  # the new file has the same generation as the old one
+            untier(site)
+            site.sql(f"DELETE FROM visits WHERE {in_range} AND {others}")
+            site.ok("untier", "visits", "--resume-tiering")
+            site.move("visits", "hot-to-warm", "warm-to-cold")
         for user in ("user-1", "user-2"):
             assert erase(site, user=user).code == 0
         assert site.count("visits", in_range) == 0
 
     done = reconcile(site)
 
-    if is_deleted and not has_backup:
-        assert (done.code, done.json["lost_rows"] > 0) == (3, True)
-    else:
+    if removal == "erase" or has_backup:
         assert (done.code, site.count("visits")) == (0, other_rows)
+    else:
+        assert (done.code, done.json["lost_rows"] > 0) == (3, True)

@@ -5,7 +5,8 @@ The package `tiering.erasure` writes and applies the records that this module re
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.plan.compliance import (
@@ -13,7 +14,6 @@ from tiering.lifecycle.plan.compliance import (
     ErasureCertificate,
     ErasureRegistry,
     ErasureRequest,
-    direct_successors_of,
     successors_of,
 )
 from tiering.stores.ledger.compliance import erasure_certificate, erasure_rows
@@ -35,9 +35,17 @@ def read_erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dic
     )
 
 
-def read_direct_successors(stores: Stores) -> dict[str, str | None]:
-    """Like `read_erased_objects`, but a replacement is named even if a later erasure has deleted it."""
-    return direct_successors_of(compliance_records.read_compliance_records(stores, ErasedObjects))
+def read_emptied_objects(stores: Stores) -> set[str]:
+    """Return the S3 keys of the deleted files in which every row belonged to a person who has been erased."""
+    # `ErasedObjects` names a time range's current file as the successor of all its older files, which may have had
+    # other rows too. Only a certificate shows which file an erasure has rewritten.
+    records = []
+    for record in compliance_records.read_compliance_records(stores, ErasedObjects):
+        emptied: dict[str, str | None] = {key: new for key, new in record.successors.items() if new == ""}
+        records.append(ErasedObjects(record.subject_hash, emptied))
+    for stored in compliance_records.read_compliance_records(stores, ErasureCertificate):
+        records.append(ErasedObjects(stored.subject_hash, _list_rewrites(stored.certificate)))
+    return {key for key, successor in successors_of(records).items() if successor == ""}
 
 
 def synchronize_records(stores: Stores) -> None:
@@ -50,13 +58,7 @@ def synchronize_records(stores: Stores) -> None:
     recorded_requests = compliance_records.read_compliance_records(stores, ErasureRequest, is_synchronized=True)
     for request in _find_unrecorded_requests(stores, recorded_requests):
         if certificate := erasure_certificate(stores.warm, request.erasure_id):
-            erased_places = [
-                place for place in certificate["places"] if place["store"] == "lake" and place["state"] == "ERASED"
-            ]
-            successors = {
-                _object_key(place["place"]): _object_key(place["details"].get("new")) for place in erased_places
-            }
-            records.append(ErasedObjects(request.subject_hash, {key: new for key, new in successors.items() if key}))
+            records.append(ErasedObjects(request.subject_hash, _list_rewrites(certificate)))
             records.append(ErasureCertificate(request.subject_hash, request.opened_at, certificate))
         # The request goes last, because it marks the erasure as recorded. After a crash before it, all is repeated.
         records.append(request)
@@ -75,6 +77,16 @@ def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]
             ErasureRequest(row.erasure_id, row.salt, row.subject_hash, row.reason, row.asked_by, row.opened_at, until)
         )
     return unrecorded_requests
+
+
+def _list_rewrites(certificate: Mapping[str, Any]) -> dict[str, str | None]:
+    """Map the S3 key of each file that a certificate lists as erased to the key of its rewrite.
+
+    The value is "" if no rows remained, and None if the file was deleted without being rewritten.
+    """
+    places = [place for place in certificate["places"] if place["store"] == "lake" and place["state"] == "ERASED"]
+    rewrites = {_object_key(place["place"]): _object_key(place["details"].get("new")) for place in places}
+    return {key: new for key, new in rewrites.items() if key}
 
 
 def _object_key(location: str | None) -> str | None:

@@ -114,21 +114,15 @@ def held_until(placements: Iterable[HoldChange]) -> datetime | None:
     return max((placement.range_end for placement in placements if placement.range_end), default=None)
 
 
-def direct_successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:
-    """Map each S3 key that an erasure deleted to its replacement, even if a later erasure has deleted that too."""
-    successors: dict[str, str | None] = {}
-    for record in records:
-        # Records come in any order, so None must not overwrite a known successor.
-        successors |= {key: successor for key, successor in record.successors.items() if successors.get(key) is None}
-    return successors
-
-
 def successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:
     """Map each S3 key that an erasure deleted to its final replacement, following the chain through later erasures.
 
     The value is "" if no rows remain, and None if there is no single replacement.
     """
-    successors = direct_successors_of(records)
+    successors: dict[str, str | None] = {}
+    for record in records:
+        # Records come in any order, so None must not overwrite a known successor.
+        successors |= {key: successor for key, successor in record.successors.items() if successors.get(key) is None}
 
     # A later erasure may have replaced the successor too. `seen_keys` ends the walk if the records form a cycle.
     final_successors = {}

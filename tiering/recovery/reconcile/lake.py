@@ -13,7 +13,7 @@ from datetime import datetime
 from functools import cached_property
 
 from tiering.backup import VAULT, ObjectRepair
-from tiering.lifecycle.compliance import read_direct_successors, read_erased_objects
+from tiering.lifecycle.compliance import read_emptied_objects, read_erased_objects
 from tiering.lifecycle.integrity import check_object, compare_listing
 from tiering.lifecycle.lake import require_all_readable, require_readable
 from tiering.lifecycle.plan import nearest_class
@@ -188,13 +188,7 @@ class DatasetObjects:
     def is_emptied(self, record: UnitRecord) -> bool:
         """Return whether erasures of personal data have removed all rows from a time range's Parquet file."""
         key = self._run.stores.key(record.location)
-        if self._rewrites.get(key) != "":
-            return False
-        # An erasure records a time range's current file as the successor of all its older files. If the file that was
-        # emptied has another generation, a delete or a merge wrote it, and the recorded file may have had other rows.
-        emptied_key = last_rewrite(self._direct_successors, key)
-        unit = unit_of_key(self._run.dataset, emptied_key)
-        return emptied_key == key or (unit is not None and unit.generation == record.unit.generation)
+        return key in self._rewrites and key in self._emptied_keys
 
     def _key_after_erasures(self, location: str) -> str:
         return last_rewrite(self._rewrites, self._run.stores.key(location))
@@ -204,8 +198,8 @@ class DatasetObjects:
         return read_erased_objects(self._run.stores)
 
     @cached_property
-    def _direct_successors(self) -> Mapping[str, str | None]:
-        return read_direct_successors(self._run.stores)
+    def _emptied_keys(self) -> set[str]:
+        return read_emptied_objects(self._run.stores)
 
     def take_object(self, file: LakeObject) -> bool:
         """Verify a Parquet file, and record it as the current copy of its time range. Return False if it is damaged."""
