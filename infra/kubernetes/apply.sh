@@ -40,7 +40,7 @@ roll_out() {
 
 # Usage: run_job NAME WHAT, with the Job on the standard input.
 run_job() {
-  local pods=job-name=$1 deadline=$((SECONDS + 1800)) state failures reported=
+  local pods=job-name=$1 deadline=$((SECONDS + 1800)) state failures reported= obstacle reported_obstacle=
   kubectl apply -f -
   while ((SECONDS < deadline)); do
     state=$(kubectl -n tiering get job "$1" -o jsonpath='{.status.failed}:{.status.conditions[?(@.status=="True")].type}')
@@ -51,6 +51,12 @@ run_job() {
       *ImagePullBackOff* | *InvalidImageName* | *ErrImageNeverPull*) fail "$2 cannot pull the image" "$pods" ;;
       *CreateContainerConfigError*) fail "$2 lacks a secret or one of its keys" "$pods" ;;
     esac
+    # This is no failure yet, because an autoscaler may add a node, and a volume may still be created.
+    obstacle=$(kubectl -n tiering get pods -l "$pods" -o jsonpath='{..conditions[?(@.reason=="Unschedulable")].message}')
+    if [[ $obstacle && $obstacle != "$reported_obstacle" ]]; then
+      echo "$2 is waiting for a node: $obstacle" >&2
+      reported_obstacle=$obstacle
+    fi
     failures=${state%%:*}
     if [[ $failures != "$reported" ]]; then
       echo "$2 will try again, because a server may still be starting. Its attempts ended with:" >&2

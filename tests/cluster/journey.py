@@ -294,8 +294,15 @@ def test_changed_setting(host: Host) -> None:
 
 
 def test_upgrade(host: Host, twin: Twin) -> None:
+    """At first no node accepts new pods. The script says so, and continues when one does."""
     edit(host, KUSTOMIZATION, f"newTag: {IMAGE.split(':')[1]}}}", f"newTag: {NEXT_IMAGE.split(':')[1]}}}")
-    host.run(APPLY)
+    host.run("kubectl cordon -l kubernetes.io/os=linux")
+    with host.start(APPLY) as upgrade:
+        assert upgrade.stderr
+        explanation = next((line for line in upgrade.stderr if "waiting for a node" in line), "")
+        host.run("kubectl uncordon -l kubernetes.io/os=linux")
+        output = upgrade.communicate()
+    assert ("were unschedulable" in explanation, upgrade.returncode) == (True, 0), (explanation, output)
     images = host.run("kubectl -n tiering get deployments -o jsonpath='{..containers[*].image}'")
     assert images.split() == [NEXT_IMAGE] * 3
     assert len(list_ready(host, "prefect", "worker", "services")) == 4
