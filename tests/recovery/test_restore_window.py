@@ -259,3 +259,23 @@ def test_erasures_that_empty_a_time_range_do_not_hide_an_earlier_delete(install,
         assert (done.code, site.count("visits")) == (0, other_rows)
     else:
         assert (done.code, done.json["lost_rows"] > 0) == (3, True)
+
+
+@pytest.mark.slow
+def test_a_later_file_with_the_generation_of_an_undo_is_no_rewrite_by_an_erasure(install):
+    site = install(WINDOW)
+    merge(site)
+    site.ok("undo", "visits/2025-01-01", "--at", NOW)  # no move has written this generation, the third
+    with undone.in_postgres(site):
+        untier(site)
+        site.sql("DELETE FROM visits WHERE seen_at < '2025-02-01' AND id % 2 = 0")
+        site.ok("untier", "visits", "--resume-tiering")
+        site.move("visits", "hot-to-warm", "warm-to-cold")
+        for late_id in (2001, 2002):
+            site.sql("INSERT INTO visits VALUES (%s, 'user-1', '2025-01-11Z', 5)", (late_id,))
+            site.move("visits", "merge")
+        assert erase(site, user="user-1").code == 0
+
+    done = reconcile(site)
+
+    assert (done.code, done.json["lost_rows"] > 0) == (3, True)

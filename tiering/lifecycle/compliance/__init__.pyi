@@ -5,7 +5,7 @@ from .compliance_records import read_backed_up as read_backed_up
 from .compliance_records import read_compliance_records as read_compliance_records
 from .coverage import HoldCoverage as HoldCoverage
 from .coverage import measure_coverage as measure_coverage
-from .erased import read_emptied_objects as read_emptied_objects
+from .erased import read_certified_rewrites as read_certified_rewrites
 from .erased import read_erased_objects as read_erased_objects
 from .erased import read_registry as read_registry
 from .erased import synchronize_records as synchronize_records

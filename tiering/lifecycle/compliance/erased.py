@@ -35,17 +35,20 @@ def read_erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dic
     )
 
 
-def read_emptied_objects(stores: Stores) -> set[str]:
-    """Return the S3 keys of the deleted files in which every row belonged to a person who has been erased."""
-    # `ErasedObjects` names a time range's current file as the successor of all its older files, which may have had
-    # other rows too. Only a certificate shows which file an erasure has rewritten.
+def read_certified_rewrites(stores: Stores) -> dict[str, str | None]:
+    """Map the S3 key of each file that erasures deleted to the key of the file that has exactly its other rows.
+
+    The value is "" if all of its rows were erased, and None if the file was outdated and so was not rewritten.
+    `read_erased_objects` names a time range's current file as the successor of such outdated files too. Only an
+    erasure's certificate tells the two apart, so the rewrites of an unfinished erasure are missing here.
+    """
     records = []
     for record in compliance_records.read_compliance_records(stores, ErasedObjects):
         emptied: dict[str, str | None] = {key: new for key, new in record.successors.items() if new == ""}
         records.append(ErasedObjects(record.subject_hash, emptied))
     for stored in compliance_records.read_compliance_records(stores, ErasureCertificate):
         records.append(ErasedObjects(stored.subject_hash, _list_rewrites(stored.certificate)))
-    return {key for key, successor in successors_of(records).items() if successor == ""}
+    return successors_of(records)
 
 
 def synchronize_records(stores: Stores) -> None:

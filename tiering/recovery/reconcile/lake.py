@@ -13,7 +13,7 @@ from datetime import datetime
 from functools import cached_property
 
 from tiering.backup import VAULT, ObjectRepair
-from tiering.lifecycle.compliance import read_emptied_objects, read_erased_objects
+from tiering.lifecycle.compliance import read_certified_rewrites, read_erased_objects
 from tiering.lifecycle.integrity import check_object, compare_listing
 from tiering.lifecycle.lake import require_all_readable, require_readable
 from tiering.lifecycle.plan import nearest_class
@@ -187,8 +187,12 @@ class DatasetObjects:
 
     def is_emptied(self, record: UnitRecord) -> bool:
         """Return whether erasures of personal data have removed all rows from a time range's Parquet file."""
+        return self._certified_rewrite(record) == ""
+
+    def _certified_rewrite(self, record: UnitRecord) -> str | None:
+        """Return the file's entry in `read_certified_rewrites`, or the file's own key if it has no entry."""
         key = self._run.stores.key(record.location)
-        return key in self._rewrites and key in self._emptied_keys
+        return self._certified_rewrites.get(key, key) if key in self._rewrites else key
 
     def _key_after_erasures(self, location: str) -> str:
         return last_rewrite(self._rewrites, self._run.stores.key(location))
@@ -198,8 +202,8 @@ class DatasetObjects:
         return read_erased_objects(self._run.stores)
 
     @cached_property
-    def _emptied_keys(self) -> set[str]:
-        return read_emptied_objects(self._run.stores)
+    def _certified_rewrites(self) -> Mapping[str, str | None]:
+        return read_certified_rewrites(self._run.stores)
 
     def take_object(self, file: LakeObject) -> bool:
         """Verify a Parquet file, and record it as the current copy of its time range. Return False if it is damaged."""
@@ -327,6 +331,8 @@ class DatasetObjects:
 
     def _is_rewrite_of(self, record: UnitRecord, file: LakeObject) -> bool:
         """Return whether `file` differs from the recorded Parquet file only in erased rows."""
+        if self._certified_rewrite(record) is None:
+            return False
         key = self._key_after_erasures(record.location)
         # After an undo, only the key has the current generation. The footer, and so `file.unit`, has an older one.
         unit = unit_of_key(self._run.dataset, self._run.stores.key(file.location))
