@@ -1,5 +1,5 @@
 # One image for the worker, services, installation job, CLI and Prefect server.
-#   docker build -f infra/Dockerfile -t tiering:0.8.0 .
+#   docker build -f infra/Dockerfile -t tiering:0.9.0 .
 # It runs as uid 10001 on a read-only root file system; only /tmp must be writable.
 ARG PYTHON=python:3.11.17-slim-bookworm
 

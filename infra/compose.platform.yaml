@@ -14,7 +14,7 @@ services:
 
   # Joins the platform's network and publishes no port. Hot reads and writes need no other service of ours.
   tiering-gateway:
-    image: tiering:${TIERING_VERSION:-0.8.0}
+    image: tiering:${TIERING_VERSION:-0.9.0}
     profiles: [gateway]
     command: [tiering, gateway]
     networks: [default, platform]

@@ -14,7 +14,7 @@ import yaml
 
 PROJECT = Path(__file__).parents[2]
 HERE = Path(__file__).parent
-RELEASES = ("7ade208", "647879d", "554dd816", "da4db873", "f1af5377", "ad546d89", "0e131b9b")
+RELEASES = ("7ade208", "647879d", "554dd816", "da4db873", "f1af5377", "ad546d89", "0e131b9b", "ddb38ccc")
 CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 
 
