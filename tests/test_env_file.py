@@ -3,7 +3,12 @@
 import os
 from pathlib import Path
 
-from tiering.settings import load_settings
+import pytest
+from dotenv import dotenv_values
+
+from tiering.config.env_file import save_variables
+from tiering.errors import SettingsError
+from tiering.settings import OWN_POLICIES, configured_policies, find_policies, load_settings
 
 REQUIRED = "TIERING_HOT_PG_URL=postgresql://a\nTIERING_WARM_PG_URL=postgresql://a\nTIERING_S3_URL=http://a\n"
 
@@ -25,3 +30,68 @@ def test_settings_follow_the_file_the_environment_and_the_directory(tmp_path, mo
     assert load_settings(Path("~/.env")).lake_bucket == "six"
     monkeypatch.setenv("TIERING_LAKE_BUCKET", "exported")
     assert load_settings().lake_bucket == "exported"
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("TIERING_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_the_warm_url_is_the_hot_one_by_default_also_after_a_new_password(project):
+    (project / ".env").write_text("TIERING_HOT_PG_URL=postgresql://u:old@a/b\nTIERING_S3_URL=http://a\n")
+    settings = load_settings()
+    save_variables(project / ".env", {"TIERING_HOT_PG_URL": "postgresql://u:new@a/b"})
+    assert settings.warm_pg_url.get_secret_value() == "postgresql://u:new@a/b"
+    assert settings.is_one_database
+
+
+@pytest.mark.parametrize(
+    ("line", "default_file", "expected"),
+    [
+        ("", None, "own"),
+        ("", "copied", "own"),
+        ("", "edited", "default"),
+        ("TIERING_WARM_PG_URL=postgresql://a", None, "built in"),
+        ("TIERING_SHIPPED_POLICY=0.4", None, "built in"),
+    ],
+)
+def test_policies_yaml_is_the_default_only_where_no_release_used_another_file(project, line, default_file, expected):
+    (project / ".env").write_text(f"TIERING_HOT_PG_URL=postgresql://a\nTIERING_S3_URL=http://a\n{line}\n")
+    default = Path("deployments/policies.yaml")
+    built_in = find_policies().parent
+    if default_file:
+        default.parent.mkdir()
+        default.write_text((built_in / "policies-0.8.yaml").read_text() if default_file == "copied" else "datasets: {}")
+    file = load_settings().policies
+    assert configured_policies() == file
+    if expected == "built in":
+        assert file.parent == built_in
+    else:
+        assert file == {"own": OWN_POLICIES, "default": default}[expected]
+
+
+@pytest.mark.parametrize("value", ["postgresql://u:p%40$x@h/d?a=1&b=2", "/home/张 三/it's/lake", 'a"b#c'])
+def test_saving_a_variable_keeps_the_applications_lines_and_permissions(project, value):
+    file = project / ".env"
+    kept = '# the shop\r\nKEY="two\nTIERING_X=lines"\r\nexport DEBUG=1'
+    file.write_bytes(f"export TIERING_X=old\n{kept}".encode())
+    file.chmod(0o640)
+    save_variables(file, {"TIERING_X": value})
+    assert dotenv_values(file) == {"KEY": "two\nTIERING_X=lines", "DEBUG": "1", "TIERING_X": value}
+    assert file.read_bytes().startswith(kept.encode())
+    assert file.stat().st_mode & 0o777 == 0o640
+
+
+def test_a_file_with_only_our_settings_is_private_and_an_unquotable_value_changes_nothing(project):
+    file = project / ".env"
+    file.write_text("TIERING_X=1\n")
+    file.chmod(0o644)
+    save_variables(file, {"TIERING_Y": "2"})
+    with pytest.raises(SettingsError, match="TIERING_Z") as error:
+        save_variables(file, {"TIERING_Z": "secret'$1"})
+    assert "secret" not in str(error.value)
+    assert file.read_text() == "TIERING_X=1\nTIERING_Y=2\n"
+    assert file.stat().st_mode & 0o777 == 0o600

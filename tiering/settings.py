@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import re
 import threading
+from collections.abc import Collection
 from contextlib import closing
 from functools import lru_cache
 from pathlib import Path
@@ -19,7 +20,13 @@ from typing import Annotated, Any, TypeVar, cast
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
-from tiering.compat.shipped_policy import UNRECORDED_RELEASE, policy_of_release, recorded_release
+from tiering.compat.shipped_policy import (
+    RELEASE_VARIABLE,
+    UNRECORDED_RELEASE,
+    is_released_policy,
+    policy_of_release,
+    recorded_release,
+)
 from tiering.config import prefect_api
 from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
 from tiering.errors import PolicyError, SettingsError
@@ -35,6 +42,7 @@ LEDGER_HINT = (
     "started."
 )
 ENV_FILE = Path(".env")
+OWN_POLICIES = Path("policies.yaml")
 
 _CONFIG = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, defer_build=True)
 _building = threading.Lock()
@@ -185,10 +193,11 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         "`postgresql://user:password@host:port/database`."
     )
     warm_pg_url: SecretStr = Field(
+        default=SecretStr(""),
+        validate_default=True,
         description="This setting is the URL of the PostgreSQL database in which Tiering keeps its records, "
-        "the tables of older rows (the warm tier) and the Iceberg catalog. If this URL is "
-        "identical to `TIERING_HOT_PG_URL`, moves to the warm tier do not copy data between "
-        "databases."
+        "the tables of older rows (the warm tier) and the Iceberg catalog. By default, Tiering uses the database in "
+        "`TIERING_HOT_PG_URL`, and moves to the warm tier then do not copy data between databases.",
     )
     hot_mongo_url: OptionalUrl = Field(
         default=None,
@@ -318,8 +327,8 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     )
     policies: Path = Field(
         default=Path("deployments/policies.yaml"),
-        description="This setting is the path of the policy file. If the default file does not exist but the working "
-        "directory contains a `.env`, Tiering uses its built-in policy file. See docs/reference/policies.md.",
+        description="This setting is the path of the policy file. A new installation uses `policies.yaml` in the "
+        "project directory. See docs/reference/own-policy.md#which-policy-file-is-used.",
     )
     shipped_policy: str = Field(
         default=UNRECORDED_RELEASE,
@@ -462,6 +471,11 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         description="To run parallel moves on a Dask cluster instead of in threads, set this to the `tcp://host:port` "
         "of the Dask scheduler.",
     )
+
+    @field_validator("warm_pg_url")
+    @classmethod
+    def _default_to_hot_url(cls, url: SecretStr, info: ValidationInfo) -> SecretStr:
+        return url or info.data.get("hot_pg_url", url)
 
     @field_validator("iceberg_catalogs")
     @classmethod
@@ -689,18 +703,42 @@ def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
 def load_settings(env_file: Path | None = None, **defaults: str) -> Settings:
     """Load Tiering's settings. Environment variables override `.env` (or `env_file`), which overrides `defaults`.
 
-    If no policy file is configured or present, the built-in policy is used, but only if the `.env` file exists. A user
-    who runs Tiering from the wrong directory therefore cannot lose data to the built-in retention periods.
+    Without TIERING_POLICIES, `is_own_project` decides whether `policies.yaml` is the policy file. Otherwise, if no
+    policy file is present, the built-in policy is used, but only if the `.env` file exists. A user who runs Tiering
+    from the wrong directory therefore cannot lose data to the built-in retention periods.
 
     Raises:
         SettingsError: A variable is missing or malformed. The message names the variable.
     """
     hint = "Run `tiering up`, or set the variables (docs/reference/settings.md)."
     settings = _load_model(Settings, env_file, hint, **defaults)
-    if "policies" in settings.model_fields_set:
+    given = {f"TIERING_{name.upper()}" for name in settings.model_fields_set}
+    if "TIERING_WARM_PG_URL" not in given:
+        # The same object, so that both URLs follow a password that is rotated in `.env`.
+        settings = settings.model_copy(update={"warm_pg_url": settings.hot_pg_url})
+    if "TIERING_POLICIES" in given:
         return settings
+    if is_own_project(given):
+        return settings.model_copy(update={"policies": OWN_POLICIES})
     file = find_policies() if (env_file or ENV_FILE).exists() else settings.policies
     return settings.model_copy(update={"policies": policy_of_release(file, settings.shipped_policy)})
+
+
+def is_own_project(variables: Collection[str], project: Path = Path()) -> bool:
+    """Return whether `policies.yaml` is the default policy file, given the names of the variables that are set.
+
+    Releases before 0.9 ignored that file, and required TIERING_WARM_PG_URL. An installation with that variable may
+    therefore depend on the built-in policy. For such installations, cli/project.py asks the database.
+    """
+    if "TIERING_HOT_PG_URL" not in variables or "TIERING_WARM_PG_URL" in variables or RELEASE_VARIABLE in variables:
+        return False
+    return not has_edited_default(project)
+
+
+def has_edited_default(project: Path = Path()) -> bool:
+    """Return whether the project has a `deployments/policies.yaml` of its own, which precedes `policies.yaml`."""
+    file: Path = project / Settings.model_fields["policies"].default
+    return file.exists() and not is_released_policy(file)
 
 
 def find_policies(project: Path = Path()) -> Path:
@@ -713,7 +751,11 @@ def configured_policies(env_file: Path | None = None, project: Path = Path()) ->
     """Return the policy file that TIERING_POLICIES names, or else the default. No other setting is required."""
     lines, exported = read_variables(env_file)
     path = exported.get("TIERING_POLICIES") or lines.get("TIERING_POLICIES")
-    return project / path if path else policy_of_release(find_policies(project), recorded_release(lines | exported))
+    if path:
+        return project / path
+    if is_own_project(lines | exported, project):
+        return project / OWN_POLICIES
+    return policy_of_release(find_policies(project), recorded_release(lines | exported))
 
 
 def read_policies(file: Path) -> str:
@@ -729,6 +771,8 @@ def read_policies(file: Path) -> str:
             "Set TIERING_POLICIES to the path of your policy file, or run from the project's directory. For an "
             f"example policy, see {find_policies()}."
         )
+        if file.name == OWN_POLICIES.name and isinstance(exc, FileNotFoundError):
+            hint = f"To draft a policy, run `tiering init TABLE --older-than 90d`. If you have one already: {hint}"
         error = PolicyError("read policies", str(file), exc.strerror or "unreadable", hint)
         raise error.with_summary("The policy file cannot be read.") from exc
     except SettingsError as exc:

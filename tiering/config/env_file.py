@@ -1,18 +1,24 @@
-"""Read the environment variables in the `.env` file for Tiering's settings, and detect when the file changes."""
+"""Read and save the variables in the `.env` file, and detect when the file changes."""
 
 from __future__ import annotations
 
 import functools
+import io
+import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
 from dotenv import dotenv_values
+from dotenv.parser import parse_stream
 from pydantic import BaseModel, SecretStr
 
 from tiering.config import prefect_api
+from tiering.errors import SettingsError
 from tiering.model.secret import LiveSecret
+from tiering.process.files import replace_file, sync_directory
 
 Model = TypeVar("Model", bound=BaseModel)
 
@@ -77,3 +83,54 @@ def with_live_secrets(settings: Model, lines: EnvFile, environment: Mapping[str,
         if isinstance(value, SecretStr) and name not in exported_names:
             live_secrets[key] = LiveSecret(functools.partial(read, name, value.get_secret_value()))
     return settings.model_copy(update=live_secrets)
+
+
+def format_env_line(name: str, value: str) -> str | None:
+    """Format a line of `.env` that a shell and python-dotenv read alike, or return None if no quoting achieves that."""
+    if re.fullmatch(r"[\w@%+=:,./-]*", value, re.ASCII):
+        return f"{name}={value}"
+    # Unlike a shell, python-dotenv processes escapes and expands ${…} between single quotes.
+    if not re.search(r"'|\\\\|\\$|\$\{|\n", value):
+        return f"{name}='{value}'"
+    if not re.search(r"[$`\n]", value):
+        return f'{name}="' + re.sub(r'(["\\])', r"\\\1", value) + '"'
+    return None
+
+
+def save_variables(file: Path, variables: Mapping[str, str]) -> None:
+    """Set variables in a `.env` file, and keep its other lines. Only its owner can read a file of Tiering's own.
+
+    Raises:
+        SettingsError: The file cannot be read or written, or a value cannot be quoted.
+    """
+    new_lines = []
+    for name, value in variables.items():
+        new_line = format_env_line(name, value)
+        if new_line is None:
+            cause = "the value combines quotes or backslashes with a dollar sign, which `.env` cannot hold"
+            raise SettingsError("save", name, cause, "Export the variable instead, and try again.")
+        new_lines.append(f"{new_line}\n")
+    target = file.resolve()  # `.env` is often a link to a file that several projects share
+    try:
+        old_text = target.read_bytes().decode() if target.exists() else ""
+        entries = list(parse_stream(io.StringIO(old_text)))
+        text = "".join(entry.original.string for entry in entries if (entry.key or "").upper() not in variables)
+        if text and not text.endswith("\n"):
+            text += "\n"
+        names = [entry.key.upper() for entry in entries if entry.key]
+        with replace_file(target) as stream:
+            if not all(name.startswith(("TIERING_", "PREFECT_")) for name in names):
+                _copy_permissions(target, stream.fileno())  # an application reads the file too, maybe as another user
+            stream.write((text + "".join(new_lines)).encode())
+        sync_directory(target.parent)
+    except UnicodeDecodeError:
+        raise SettingsError("read", str(file), "the file is not UTF-8", "Save it as UTF-8, and try again.") from None
+    except OSError as exc:
+        hint = f"Run the command in a directory that you can write to, or export {' and '.join(variables)} yourself."
+        raise SettingsError("write", str(file), exc.strerror or "failed", hint) from None
+
+
+def _copy_permissions(file: Path, descriptor: int) -> None:
+    before = file.stat()
+    os.fchown(descriptor, before.st_uid, before.st_gid)
+    os.fchmod(descriptor, before.st_mode & 0o777)

@@ -10,7 +10,6 @@ import contextlib
 import json
 import locale
 import logging
-import re
 import secrets
 import threading
 from collections.abc import Collection, Iterator, Mapping
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering.compat.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
+from tiering.config.env_file import format_env_line
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ProcessIdentity, is_running
@@ -311,13 +311,8 @@ def env_line(name: str, value: str) -> str:
     Raises:
         StackError: no quoting gives the same value in both.
     """
-    if re.fullmatch(r"[\w@%+=:,./-]*", value, re.ASCII):
-        return f"{name}={value}"
-    # Unlike a shell, python-dotenv processes escapes and expands ${…} between single quotes.
-    if not re.search(r"'|\\\\|\\$|\$\{|\n", value):
-        return f"{name}='{value}'"
-    if not re.search(r"[$`\n]", value):
-        return f'{name}="' + re.sub(r'(["\\])', r"\\\1", value) + '"'
+    if line := format_env_line(name, value):
+        return line
     cause = (
         "the setting's value combines quotes or backslashes with a dollar sign, which shells and dotenv parse "
         "differently"
