@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 from zoneinfo import available_timezones
 
 import typer
@@ -14,15 +14,17 @@ from tiering.cli import output
 from tiering.cli.common import Json, PreviewAt, is_option_given, parse_time_option
 from tiering.context import load_policies
 from tiering.launch import PROJECT
-from tiering.model.text import format_bytes, plural
+from tiering.model.text import abbreviate, plural
 from tiering.policy.spans import parse_span
 
 if TYPE_CHECKING:
     from pydantic import SecretStr
 
+    from tiering.cli.init_report import DraftReport
     from tiering.onboarding import ExistingPolicy
-    from tiering.onboarding.plan import SavingEstimate, TieringCandidate
+    from tiering.onboarding.plan import DraftRequest
 
+DEFAULT_FILE = Path("policies.yaml")
 URLS = ("TIERING_HOT_PG_URL", "TIERING_HOT_MONGO_URL")
 
 
@@ -31,12 +33,10 @@ def init(
     names: Annotated[
         list[str] | None, typer.Argument(help="Inspect only these tables and collections, even if they are small.")
     ] = None,
-    after: Annotated[
-        str,
-        typer.Option(
-            "--after", metavar="<age>", help="Propose moving rows to S3 when they reach this age, such as 90d or 6mo."
-        ),
-    ] = "1y",
+    older_than: Annotated[
+        str | None,
+        typer.Option("--older-than", metavar="<age>", help="Move the rows that are this old, such as 90d or 6mo."),
+    ] = None,
     megabytes_min: Annotated[
         float, typer.Option("--min-mb", min=0, help="Ignore tables that are smaller than this many MB.")
     ] = 10,
@@ -51,9 +51,9 @@ def init(
             help="Use this column to determine the age of a row. Repeat the option for each table.",
         ),
     ] = None,
-    file: Annotated[Path, typer.Option("--out", dir_okay=False, help="Write the drafted policy to this file.")] = Path(
-        "policies.yaml"
-    ),
+    file: Annotated[
+        Path, typer.Option("--out", dir_okay=False, help="Write the drafted policy to this file.")
+    ] = DEFAULT_FILE,
     force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
     add_to: Annotated[
         Path | None, typer.Option("--add-to", dir_okay=False, help="Add the named tables to this policy file.")
@@ -67,77 +67,67 @@ def init(
             "This option is needed if the policy file has several classes.",
         ),
     ] = None,
+    after: Annotated[
+        str,
+        typer.Option(
+            "--after",
+            metavar="<age>",
+            help="Without --older-than, move the rows that are this much older than the table's newest row.",
+        ),
+    ] = "1y",
     at: PreviewAt = None,
     as_json: Json = False,
 ) -> None:
     """Inspect your database, and draft a policy file for it.
 
-    The command lists your large tables and collections, and estimates how much space moving their old rows would save.
-    The command reports anything that would prevent moving old rows, or would behave differently once they are moved.
+    The command prints which rows will move, and anything that prevents a move or needs your decision. The comments in
+    the file and --json have the details. Without names, the command inspects all large tables and collections.
 
     The command reads only the database's catalog and a sample of rows, and does not change the database. The only
     setting that the command needs is TIERING_HOT_PG_URL or TIERING_HOT_MONGO_URL. See docs/handbook/first-table.md.
 
-    With --add-to, the tables are added to an existing policy file, and the rest of that file is kept. The exit code is
-    3 if --add-to cannot add a table.
+    With --add-to, the tables are added to an existing policy file, and the rest of that file is kept. With --older-than
+    or --add-to, the exit code is 3 if a named table cannot be drafted, or if nothing can.
 
     Examples:
-        tiering init
-        tiering init public.orders --after 6mo --out orders.yaml
-        tiering init --time-column orders=placed_at
+        tiering init orders --older-than 90d
+        tiering init --older-than 1y
+        tiering init public.orders --older-than 6mo --time-column placed_at --out orders.yaml
         tiering init orders --add-to policies.yaml
     """
+    from tiering.cli.init_report import DraftReport
     from tiering.onboarding import ExistingPolicy, inspect_databases
-    from tiering.onboarding.plan import draft_policy, estimate_saving
+    from tiering.onboarding.plan import DraftRequest, MoveAge
     from tiering.settings import LEDGER_HINT
 
     now = parse_time_option(at)
-    age = parse_span(after)
+    if older_than is not None and is_option_given(context, "after"):
+        raise typer.BadParameter("cannot be combined with --after", param_hint="--older-than")
+    age = MoveAge(parse_span(after)) if older_than is None else MoveAge(parse_span(older_than), is_calendar=True)
     if zone not in available_timezones() - {"localtime"}:
         raise typer.BadParameter("write an IANA name, such as UTC or Asia/Shanghai", param_hint="--zone")
     existing = None
     if add_to:
         _check_addition(context, names)
         existing = ExistingPolicy(add_to, data_class)
+        age = existing.age
     elif data_class is not None:
         raise typer.BadParameter("this option needs --add-to", param_hint="--class")
     elif file.exists() and not force:
         hint = "Choose another file with --out, or replace it with --force. To add tables to it, use --add-to."
         raise errors.BadArgument("write", str(file), "the file already exists", hint)
     time_names = _parse_time_columns(time_columns or [], names or [])
+    request = DraftRequest(age, names or (), int(megabytes_min * 1e6), zone, time_names)
     postgres, mongo = _database_urls()
     with output.progress("inspect") as advance:
-        candidates = inspect_databases(
-            postgres,
-            mongo,
-            names or (),
-            int(megabytes_min * 1e6),
-            zone,
-            time_names,
-            lambda *args: advance(1, *args),
-            existing.policies.datasets if existing else (),
-            existing.age if existing else age,
-        )
+        datasets = existing.policies.datasets if existing else ()
+        candidates = inspect_databases(postgres, mongo, request, lambda *args: advance(1, *args), datasets)
     if existing:
-        _show_added(existing, candidates, existing.add(candidates), now, as_json)
+        _add_datasets(existing, DraftReport(candidates, age, now, existing.policies.prices), as_json)
         return
     prices = load_policies(Path(PROJECT, "deployments/policies.yaml")).prices
-    sources = [_candidate_document(candidate, estimate_saving(candidate, age, now, prices)) for candidate in candidates]
-    if candidates:
-        _write_policy(file, draft_policy(candidates, age, now, prices))
-    document = {"file": str(file) if candidates else None, "currency": prices.currency, "sources": sources}
-    output.emit(document, as_json, *(_report_tables(sources, after, prices.currency) if candidates else ()))
-    if not candidates:
-        output.note(f"No table or collection has {megabytes_min:g} MB or more. Pass a table's name, or lower --min-mb.")
-        return
-    if not any(candidate.is_ready for candidate in candidates):
-        output.note(f"Wrote {file} with 0 datasets. Remove the obstacles, and run `tiering init` again with --force.")
-        return
-    count_text = plural(sum(len(candidate.family) for candidate in candidates if candidate.is_ready), "dataset")
-    output.note(
-        f"Wrote {file} with {count_text}. Review it, set TIERING_POLICIES to its path, and run `tiering install`."
-    )
-    if not postgres:
+    _write_draft(file, DraftReport(candidates, age, now, prices), request, as_json)
+    if not postgres and any(candidate.is_ready for candidate in candidates):
         output.note(LEDGER_HINT)
 
 
@@ -148,27 +138,67 @@ def _check_addition(context: typer.Context, names: list[str] | None) -> None:
         raise typer.BadParameter("cannot be combined with --out, --force or --after", param_hint="--add-to")
 
 
-def _show_added(
-    existing: ExistingPolicy, candidates: list[TieringCandidate], added: list[str], now: datetime, as_json: bool
-) -> None:
-    from tiering.onboarding.plan import estimate_saving
+def _write_draft(file: Path, report: DraftReport, request: DraftRequest, as_json: bool) -> None:
+    from tiering.onboarding.plan import draft_policy
 
+    dataset_count = sum(len(candidate.family) for candidate in report.candidates if candidate.is_ready)
+    is_written = bool(dataset_count if request.has_new_defaults else report.candidates)
+    if is_written:
+        _write_policy(file, draft_policy(report.candidates, report.age, report.now, report.prices))
+        output.note(f"Wrote {file} with {plural(dataset_count, 'dataset')}.")
+    else:
+        output.note(f"Nothing can be moved yet, so {file} was not written.")
+    if as_json:
+        output.emit(report.build_document(str(file) if is_written else None), as_json)
+    elif report.candidates:
+        report.print_summary(with_sizes=not request.names)
+    if is_written and not request.has_new_defaults:
+        output.note(
+            f"Ages count from each table's newest row. To count from today, use --older-than {report.age.span}."
+        )
+    if not report.candidates:
+        size = f"{request.size_bytes_min / 1e6:g} MB"
+        output.note(f"No table or collection has {size} or more. Pass a table's name, or lower --min-mb.")
+    elif not dataset_count:
+        output.note(f"Remove the obstacles, and run the command again{' with --force' if is_written else ''}.")
+    else:
+        output.note(_describe_next_step(file))
+    if request.has_new_defaults and not (is_written and _has_all_named(report, request)):
+        raise typer.Exit(output.DIFFERENCES)
+
+
+def _has_all_named(report: DraftReport, request: DraftRequest) -> bool:
+    return not request.names or all(candidate.is_ready for candidate in report.candidates)
+
+
+def _add_datasets(existing: ExistingPolicy, report: DraftReport, as_json: bool) -> None:
     file = existing.policies.file
-    prices = existing.policies.prices
-    sources = [
-        _candidate_document(candidate, estimate_saving(candidate, existing.age, now, prices))
-        for candidate in candidates
-    ]
-    document = {"file": file, "currency": prices.currency, "sources": sources, "added": added}
-    output.emit(document, as_json, *(_report_tables(sources, str(existing.age), prices.currency) if sources else ()))
+    added = existing.add(report.candidates)
     if added:
         count_text = plural(len(added), "dataset")
-        output.note(f"Added {count_text} of the class {existing.class_name} to {file}: {', '.join(added)}.")
-        output.note("Review the file, and run `tiering install`.")
-    elif not candidates:
+        output.note(f"Added {count_text} of the class {existing.class_name} to {file}: {abbreviate(added)}.")
+    elif not report.candidates:
         output.note(f"{file} has all of them already.")
-    if blocked := ", ".join(candidate.name for candidate in candidates if not candidate.is_ready):
+    if as_json:
+        output.emit(report.build_document(file) | {"added": added}, as_json)
+    else:
+        report.print_summary(with_sizes=False)
+    if added:
+        output.note(_describe_next_step(Path(file)))
+    if blocked := ", ".join(candidate.name for candidate in report.candidates if not candidate.is_ready):
         output.exit_on_problems([f"Not added: {blocked}. Remove the obstacles, and run it again."], output.DIFFERENCES)
+
+
+def _describe_next_step(file: Path) -> str:
+    from tiering.settings import configured_policies, read_variables
+
+    lines, exported = read_variables()
+    used_files = [configured_policies()]
+    if not (lines | exported).get("TIERING_POLICIES"):
+        used_files.append(DEFAULT_FILE)
+    if file.resolve() in (used_file.resolve() for used_file in used_files):
+        return "Next: `tiering run`"
+    return f"Next: `export TIERING_POLICIES={shlex.quote(str(file))}`, and then `tiering run`"
 
 
 def _parse_time_columns(values: list[str], names: list[str]) -> dict[str, str]:
@@ -203,43 +233,3 @@ def _write_policy(file: Path, text: str) -> None:
         file.write_text(text, encoding="utf-8")
     except OSError as exc:
         raise errors.BadArgument("write", str(file), exc.strerror or "failed", "Name another file with --out.") from exc
-
-
-def _candidate_document(candidate: TieringCandidate, saving: SavingEstimate) -> dict[str, Any]:
-    findings = [
-        {"source": member.name, **output.plain(finding)} for member in candidate.family for finding in member.findings
-    ]
-    return {
-        "kind": candidate.kind,
-        "name": candidate.name,
-        "dataset": candidate.dataset or None,
-        "children": [member.name for member in candidate.family[1:]],
-        "time_column": candidate.entry.get("time_column"),
-        "rows": candidate.row_count,
-        "size_bytes": sum(member.size_bytes for member in candidate.family),
-        **output.plain(saving),
-        "is_ready": candidate.is_ready,
-        "findings": sorted(findings, key=lambda finding: not finding["is_blocking"]),
-    }
-
-
-def _report_tables(sources: list[dict[str, Any]], after: str, currency: str) -> list[output.Table]:
-    sizes = []
-    savings = []
-    findings = []
-    for source in sources:
-        name = " + ".join([source["name"], *source["children"]])
-        age_sizes = [format_bytes(size) if source["time_column"] else "" for size in source["older_bytes"].values()]
-        sizes.append((name, source["time_column"], source["rows"], format_bytes(source["size_bytes"]), *age_sizes))
-        if source["time_column"]:
-            moved_sizes = [format_bytes(source[f"{kind}_bytes"]) for kind in ("freed", "lake", "extra", "wal")]
-            savings.append((name, source["is_ready"], *moved_sizes, f"{source['per_month']:,.2f}"))
-        findings += [(f["source"], f["is_blocking"], f"{f['text']}. {f['remedy']}".strip()) for f in source["findings"]]
-    ages = [f"over {age}" for age in sources[0]["older_bytes"]]
-    log_names = sorted({"WAL" if source["kind"] == "table" else "oplog" for source in sources})
-    headers = ["source", "ready", "leaves", "in the lake", "extra disk", ", ".join(log_names), f"{currency} a month"]
-    return [
-        output.Table("size by age", ["source", "time", "rows", "size", *ages], sizes, optional=ages[:2]),
-        output.Table(f"estimated saving if rows go to the lake after {after}", headers, savings),
-        output.Table("what stands in the way or will change", ["source", "blocks", "finding"], findings),
-    ]

@@ -12,7 +12,7 @@ from pathlib import Path
 from tiering import errors
 from tiering.context import load_policies
 from tiering.onboarding.plan import additions
-from tiering.onboarding.plan.candidates import TieringCandidate
+from tiering.onboarding.plan.candidates import MoveAge, TieringCandidate
 from tiering.policy.reader import read_yaml
 from tiering.process.files import replace_file
 
@@ -28,7 +28,8 @@ class ExistingPolicy:
             hint = "Give --add-to the path of an existing policy file. To draft a new policy file, leave out --add-to."
             raise errors.BadArgument(additions.OPERATION, str(file), exc.strerror or "unreadable", hint) from exc
         self.policies = load_policies(file)
-        self.class_name, self.age = additions.choose_class(self.policies, class_name)
+        self.class_name, span = additions.choose_class(self.policies, class_name)
+        self.age = MoveAge(span)
 
     def add(self, candidates: Sequence[TieringCandidate]) -> list[str]:
         """Add the tables and collections that are ready for tiering to the policy file, and return their dataset names.

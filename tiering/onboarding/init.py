@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -30,6 +30,7 @@ from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidat
 from tiering.onboarding.plan.document_fields import draft_fields
 from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
 from tiering.onboarding.plan.names import Source, datasets_by_source, name_datasets
+from tiering.onboarding.plan.request import DraftRequest
 from tiering.onboarding.plan.status import suggest_move_when
 from tiering.onboarding.plan.subjects import suggest_subject
 from tiering.onboarding.plan.time_columns import TimeColumn
@@ -57,25 +58,19 @@ from tiering.stores.postgres.subjects import read_comparison
 def inspect_databases(
     postgres_url: SecretStr | None,
     mongo_url: SecretStr | None,
-    only: Collection[str],
-    size_bytes_min: int,
-    zone: str,
-    time_names: Mapping[str, str],
+    request: DraftRequest,
     progress: Callable[[str, int], None] = lambda name, total: None,
     existing_datasets: Sequence[Dataset] = (),
-    age: Span | None = None,
 ) -> list[TieringCandidate]:
     """Inspect tables and collections as candidates for tiering, and return them largest first.
 
-    If `only` is not empty, it names the tables and collections to inspect. Otherwise, everything of at least
-    `size_bytes_min` is inspected. Tables and collections that belong to `existing_datasets` are skipped.
-
-    `zone` is proposed for times without a time zone. `time_names` maps a table or collection to the time column that
-    the user chose. `age` is the age at which rows would be moved to S3.
+    Tables and collections that belong to `existing_datasets` are skipped.
 
     Raises:
-        BadArgument: A name in `only` or `time_names` does not exist, or a chosen column does not contain times.
+        BadArgument: A name in the request does not exist, or a chosen column does not contain times.
     """
+    only = request.names
+    time_names = request.time_names
     with ExitStack() as stack:
         database = (
             stack.enter_context(open_reflection(Postgres(postgres_url, "hot PostgreSQL"))) if postgres_url else None
@@ -97,13 +92,13 @@ def inspect_databases(
             candidate
             for candidate in all_candidates
             if candidate.name in stated_times
-            or (_accepted_names(candidate) & {*only} if only else candidate.size_bytes >= size_bytes_min)
+            or (_accepted_names(candidate) & {*only} if only else candidate.size_bytes >= request.size_bytes_min)
         ]
         existing = datasets_by_source(existing_datasets)
         selection = [candidate for candidate in selection if (candidate.kind, candidate.name) not in existing]
         selection.sort(key=lambda candidate: (-candidate.size_bytes, candidate.name))
         names = name_datasets([(candidate.kind, candidate.name) for candidate in all_candidates], existing_datasets)
-        inspection = _Inspection(zone, stated_times, names, existing, age)
+        inspection = _Inspection(request, stated_times, names, existing)
         for candidate in selection:
             with _record_errors(candidate):
                 if database and candidate.kind == "table":
@@ -152,11 +147,10 @@ class _Inspection:
     `existing` contains the datasets of the policy file to which the candidates will be added.
     """
 
-    zone: str
+    request: DraftRequest
     stated_times: Mapping[str, str]
     dataset_names: Mapping[Source, str]
     existing: Mapping[Source, Dataset]
-    age: Span | None
 
     def inspect_table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
         """Draft the policy entries for a table and its child tables, and note any problems with tiering them."""
@@ -193,9 +187,12 @@ class _Inspection:
             candidate.exports_chunks = hypertable.can_drop_chunks(database.connection, table)
         if not chunks and not candidate.children and is_heap(database.connection, table):
             candidate.allows_in_place = not in_place.find_obstacle(database.connection, datasets[0])
+        if self.request.has_new_defaults:
+            parts = partitions.list_partitions(database.connection, datasets[0], table)
+            candidate.partition_bounds = [(part.begin, part.end) for part in parts if part.begin and part.end]
         self._complete_entry(candidate, time)
         if chunks:  # the findings of a hypertable depend on its unit and age
-            datasets = parse_policies(trial_policy(candidate, self.age), "the draft").datasets
+            datasets = parse_policies(trial_policy(candidate, self.request.age.span), "the draft").datasets
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset, datasets))
             _add_inventory(database, member, dataset)
@@ -223,7 +220,7 @@ class _Inspection:
         _add_fields(server, candidate)
         self._add_retention(server, candidate)
         dataset = _parse_entry(candidate)
-        time = TimeField(column.name, column.format, self.zone)
+        time = TimeField(column.name, column.format, self.request.zone)
         instants = (time.instant(document.get(time.name)) for document in documents)
         days = Counter[datetime | None](at and unit_bounds(at, Span(days=1))[0] for at in instants)
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
@@ -244,13 +241,14 @@ class _Inspection:
         for index in list_ttl_indexes(server, candidate.name):
             if not (retention := retention_of(index, _parse_entry(candidate))):
                 continue
-            if self.age and not is_never_longer(self.age, retention):
+            if not is_never_longer(self.request.age.span, retention):
                 text = f"the TTL index {index['name']} deletes documents within {retention}, before they go to the lake"
                 candidate.findings.append(CandidateFinding(text, "Choose a lower age, or drop the index.", True))
             else:
                 candidate.entry["overrides"] = {"retention": str(retention)}
                 text = f"the retention of {retention} was taken from the TTL index {index['name']}"
-                candidate.findings.append(CandidateFinding(text, "To keep moved documents longer, edit `overrides`."))
+                remedy = "To keep moved documents longer, edit `overrides`."
+                candidate.findings.append(CandidateFinding(text, remedy, needs_decision=True))
 
     def _choose_time(
         self, candidate: TieringCandidate, columns: Sequence[TimeColumn], partition_column: str | None = None
@@ -282,7 +280,8 @@ class _Inspection:
             candidate.findings.append(CandidateFinding(f"{times[0].name} may be the wrong time: {doubt}", remedy, True))
         elif other_names := ", ".join(other.name for other in times[1:]):
             text = f"{times[0].name} was chosen as the time, and not {other_names}"
-            candidate.findings.append(CandidateFinding(text, f"If that is wrong, draft again with {option}."))
+            remedy = f"If that is wrong, draft again with {option}."
+            candidate.findings.append(CandidateFinding(text, remedy, needs_decision=True))
         return times[0]
 
     def _assign_name(self, candidate: TieringCandidate) -> None:
@@ -303,11 +302,17 @@ class _Inspection:
 
     def _draft_entry(self, candidate: TieringCandidate, time: TimeColumn, key: list[str]) -> None:
         source = {"class": CLASS_NAME, candidate.kind: candidate.name}
-        candidate.entry = {**source, **time_columns.time_entry(time, self.zone), **_key_entry(key), "unit": "1mo"}
+        candidate.entry = {
+            **source,
+            **time_columns.time_entry(time, self.request.zone),
+            **_key_entry(key),
+            "unit": "1mo",
+        }
 
     def _complete_entry(self, candidate: TieringCandidate, time: TimeColumn) -> None:
-        candidate.entry["unit"] = str(candidates.unit_length(candidate))
-        candidate.findings += time_columns.time_findings(candidate, time, self.zone)
+        follows_age = self.request.has_new_defaults and not candidate.partition_bounds
+        candidate.entry["unit"] = str(candidates.unit_length(candidate, self.request.age.span if follows_age else None))
+        candidate.findings += time_columns.time_findings(candidate, time, self.request.zone)
 
     def _add_children(self, database: DatabaseReflection, root: TieringCandidate, time: TimeColumn) -> None:
         """Add the child tables whose rows can be moved with `root`, and report each referring table that cannot be."""
@@ -396,7 +401,7 @@ def _add_inventory(database: DatabaseReflection, candidate: TieringCandidate, da
 
 
 def _obstacle_findings(obstacles: Iterable[Obstacle]) -> list[CandidateFinding]:
-    return [CandidateFinding(obstacle.cause, obstacle.remedy, obstacle.is_blocking) for obstacle in obstacles]
+    return [CandidateFinding(obstacle.cause, obstacle.remedy, obstacle.is_blocking, True) for obstacle in obstacles]
 
 
 def _name_findings(dataset: Dataset, taken_names: Sequence[str]) -> Iterator[CandidateFinding]:

@@ -62,7 +62,7 @@ def compare_with_namesake(entry: Entry, existing_entries: Mapping[str, Entry]) -
             keys = sorted({*entry, *other} - {"table", "parent", "unit"})
             if differences := ", ".join(key for key in keys if entry.get(key) != other.get(key)):
                 remedy = "If they should be alike, edit the new entry before its first move."
-                yield CandidateFinding(f"its entry differs from {name} in {differences}", remedy)
+                yield CandidateFinding(f"its entry differs from {name} in {differences}", remedy, needs_decision=True)
             return
 
 

@@ -5,7 +5,7 @@
 - A dataset's key is a unique index that contains the time column. If there is no such index, the key is the primary key
   or a unique index on NOT NULL columns. Parent and child tables always use this second kind of key.
 - Rows are moved one month at a time, or one day at a time if a month has more than 2 GiB. A hypertable is moved in
-  whole chunks.
+  whole chunks. With `--older-than`, a range is at most a quarter of that age, because it waits for its youngest row.
 - A table becomes a child of another table, and moves together with it, if the foreign key cascades or is NOT NULL. A
   table does not become a child if the foreign key has SET NULL or SET DEFAULT, or if over 2% of the table's rows were
   written more than a week after their parent rows.
@@ -24,22 +24,36 @@ from typing import Any
 from tiering.lifecycle.plan import GIB, SIZE_BYTES_MIN, CopyProfile, Route, RowSizes, estimate_rows, is_expected_to_fit
 from tiering.model import Prices, Span, StorageClass
 from tiering.model.space import SpaceCost
-from tiering.policy.spans import subtract_span, unit_bounds
+from tiering.policy.spans import is_never_longer, parse_span, subtract_span, unit_bounds
 
 AGES = (Span(months=1), Span(months=6), Span(months=12), Span(months=24))
 UNIT_BYTES_MAX = 2 * GIB
+"""The most data that is moved as one month. A table that grows faster is moved one day at a time."""
 GROWTH_MARGIN = 1.5
 """How much larger than today's largest time range a future one may be, and still be exported in place."""
-"""The most data that is moved as one month. A table that grows faster is moved one day at a time."""
+_UNIT_AGES_MIN = {Span(months=1): Span(days=120), Span(days=7): Span(days=28), Span(days=1): Span()}
+"""The lengths of a drafted time range, longest first, each with the lowest `--older-than` for which it is chosen."""
+
+
+@dataclass(frozen=True, slots=True)
+class MoveAge:
+    """The age at which rows move. It counts from now if `is_calendar`, and otherwise from the table's newest row."""
+
+    span: Span
+    is_calendar: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class CandidateFinding:
-    """A note in the report of `tiering init`: something that blocks tiering a table, or that tiering would change."""
+    """A note in the report of `tiering init`: something that blocks tiering a table, or that tiering would change.
+
+    Only a finding that blocks or `needs_decision` is printed. All findings are in the draft's comments and in the JSON.
+    """
 
     text: str
     remedy: str = ""
     is_blocking: bool = False
+    needs_decision: bool = False
 
 
 @dataclass(slots=True)
@@ -52,6 +66,7 @@ class TieringCandidate:
         entry: The proposed entry for the policy file, which is empty if none can be drafted.
         days: The estimated number of rows per day. Rows without a timestamp are counted under None.
         stuck_days: The days whose partitions cannot be moved.
+        partition_bounds: The time ranges of the table's partitions, which are moved whole.
         children: The child tables whose rows are moved together with this table's rows.
         profile, sizes: How the rows would be copied, and their sizes in a sample.
         chunk_unit: For a hypertable, the length of time range that fits its chunks.
@@ -68,6 +83,7 @@ class TieringCandidate:
     entry: dict[str, Any] = field(default_factory=dict)
     days: Mapping[datetime | None, float] = field(default_factory=dict)
     stuck_days: set[datetime] = field(default_factory=set)
+    partition_bounds: list[tuple[datetime, datetime]] = field(default_factory=list)
     findings: list[CandidateFinding] = field(default_factory=list)
     children: list[TieringCandidate] = field(default_factory=list)
     profile: CopyProfile = CopyProfile()
@@ -131,19 +147,22 @@ def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCand
     return [candidate for candidate in candidates if candidate.kind != "table" or candidate.name not in redundant]
 
 
-def unit_length(candidate: TieringCandidate) -> Span:
+def unit_length(candidate: TieringCandidate, age: Span | None = None) -> Span:
     """Choose how long a time range of rows to move at once.
 
     For an ordinary table, this is the longest of a month, a week and a day that can be exported in place. Otherwise it
     is a month, or a day if a month would be too large. For a hypertable, it is a length that fits the chunks.
+
+    With `age`, only lengths that are short beside that age are considered, so that rows move soon after they reach it.
     """
     if candidate.chunk_unit:
         return candidate.chunk_unit
-    for length in (Span(months=1), Span(days=7), Span(days=1)):
+    lengths = [length for length, age_min in _UNIT_AGES_MIN.items() if age is None or is_never_longer(age_min, age)]
+    for length in lengths:
         if _fits_in_place(candidate, length):
             return length
-    month_bytes_max = _largest_share(candidate, Span(months=1)) * candidate.data_bytes
-    return Span(days=1) if month_bytes_max > UNIT_BYTES_MAX else Span(months=1)
+    unit_bytes = _largest_share(candidate, lengths[0]) * candidate.data_bytes
+    return Span(days=1) if unit_bytes > UNIT_BYTES_MAX else lengths[0]
 
 
 def _fits_in_place(candidate: TieringCandidate, length: Span) -> bool:
@@ -163,21 +182,36 @@ def _largest_share(candidate: TieringCandidate, length: Span) -> float:
     return max(counts.values(), default=0) / max(1, candidate.row_count)
 
 
-def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, prices: Prices) -> SavingEstimate:
-    """Estimate the space and money saved by moving a table's rows older than `after` to S3.
+def find_due_days(candidate: TieringCandidate, age: MoveAge, now: datetime) -> tuple[datetime, list[datetime]]:
+    """Return the time before which a table's rows would move now, and the sampled days that would move."""
+    cutoff = subtract_span(_reference_time(candidate, age, now), age.span)
+    due_before, _ = unit_bounds(cutoff, _drafted_unit(candidate))
+    for begin, end in candidate.partition_bounds:
+        if begin <= cutoff < end:
+            due_before = begin
+    return due_before, [day for day in candidate.days if day and day < due_before and day not in candidate.stuck_days]
 
-    Ages are measured from the newest row, as they are for real moves.
-    """
-    days = {day: count / sum(candidate.days.values()) for day, count in candidate.days.items() if day}
-    reference = min(now, max(days, default=now))
+
+def _reference_time(candidate: TieringCandidate, age: MoveAge, now: datetime) -> datetime:
+    return now if age.is_calendar else min(now, max(filter(None, candidate.days), default=now))
+
+
+def _drafted_unit(candidate: TieringCandidate) -> Span:
+    return parse_span(candidate.entry.get("unit", "1mo"))
+
+
+def estimate_saving(candidate: TieringCandidate, age: MoveAge, now: datetime, prices: Prices) -> SavingEstimate:
+    """Estimate the space and money saved by moving a table's rows that have reached `age` to the lake."""
+    row_count = sum(candidate.days.values())
+    days = {day: count / row_count for day, count in candidate.days.items() if day}
+    reference = _reference_time(candidate, age, now)
 
     def share_before(before: datetime) -> float:
         return sum(part for day, part in days.items() if day < before)
 
     size = sum(member.size_bytes for member in candidate.family)
-    unit = unit_length(candidate)
-    due_before = unit_bounds(subtract_span(reference, after), unit)[0]
-    due_days = [day for day in days if day < due_before and day not in candidate.stuck_days]
+    unit = _drafted_unit(candidate)
+    _, due_days = find_due_days(candidate, age, now)
     due_share = sum(days[day] for day in due_days)
     unit_count = len({unit_bounds(day, unit) for day in due_days})
     cost = SpaceCost()
@@ -197,7 +231,7 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
     price = dict(prices.gib_month)
     per_month = (freed_bytes * price.get("hot", 0) - lake * price.get(StorageClass.STANDARD, 0)) / GIB
     return SavingEstimate(
-        {str(age): round(size * share_before(subtract_span(reference, age))) for age in AGES},
+        {str(span): round(size * share_before(subtract_span(reference, span))) for span in AGES},
         freed_bytes,
         lake,
         per_month,

@@ -11,7 +11,7 @@ import yaml
 
 from tiering.model import Prices, Span
 from tiering.model.text import format_bytes, one_line, plural
-from tiering.onboarding.plan.candidates import TieringCandidate, estimate_saving
+from tiering.onboarding.plan.candidates import MoveAge, SavingEstimate, TieringCandidate, estimate_saving
 
 CLASS_NAME = "history"
 RETENTION = "never"
@@ -24,11 +24,13 @@ BUDGET_GB_MIN = 10
 If the first moves need at least this much extra disk, it proposes a fifth of that space, but no less than this.
 """
 
+DEFAULTS_LINE = "defaults: 0.9  # use the defaults of this release; for example, ages count from today\n\n"
+
 _HEADER_TEMPLATE = """\
 # Drafted by `tiering init`. Keep only the datasets whose old rows your application no longer reads or changes:
 # a row that has moved is in `tiering query`, and no longer in its table. `tiering untier` brings it back.
 
-{name}:
+{defaults}{name}:
   warm_to_cold: {after}  # rows stay in their table until this age, and then go to the lake
   retention: {retention}  # or the age at which rows are deleted, such as 10y
 
@@ -45,28 +47,40 @@ sweep:
 datasets:"""
 
 
-def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datetime, prices: Prices) -> str:
+def draft_policy(candidates: Sequence[TieringCandidate], age: MoveAge, now: datetime, prices: Prices) -> str:
     """Return the text of the policy file that `tiering init` proposes.
 
     A table that cannot be tiered yet is commented out, with the reasons above it.
     """
     section = {"currency": prices.currency, "gib_month": dict(prices.gib_month)}
-    values = {"name": CLASS_NAME, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
-    extra_gb = sum(estimate_saving(candidate, after, now, prices).extra_bytes for candidate in candidates) // 10**9
+    values = {"name": CLASS_NAME, "after": age.span, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
+    values["defaults"] = DEFAULTS_LINE if age.is_calendar else ""
+    extra_gb = sum(estimate_saving(candidate, age, now, prices).extra_bytes for candidate in candidates) // 10**9
     values["budget"] = f"{max(BUDGET_GB_MIN, extra_gb // 5)}GB" if extra_gb >= BUDGET_GB_MIN else "none"
     lines = [_HEADER_TEMPLATE.format(**values, prices=dump_yaml("prices", section))]
     for candidate in candidates:
-        freed_size = format_bytes(estimate_saving(candidate, after, now, prices).freed_bytes)
+        saving = estimate_saving(candidate, age, now, prices)
         for member in candidate.family:
             size = f"about {plural(member.row_count, 'row')}, {format_bytes(member.size_bytes)}"
-            due_note = f"; {freed_size} would move now" if member is candidate and member.entry else ""
+            has_estimate = member is candidate and bool(member.entry)
+            due_note = f"; {format_bytes(saving.freed_bytes)} would move now" if has_estimate else ""
             lines += _comment_lines(f"{member.name}: {size}{due_note}.")
+            if has_estimate and saving.freed_bytes and age.is_calendar:
+                lines += _comment_lines(_describe_cost(candidate, saving, prices))
             for finding in member.findings:
                 label = "BLOCKED: " if finding.is_blocking else ""
                 lines += _comment_lines(f"- {label}{finding.text}. {finding.remedy}")
             entry = dump_yaml(member.dataset, member.entry) if member.entry else ""
             lines.append(textwrap.indent(entry, "  " if candidate.is_ready else "  # "))
     return "\n".join(lines)
+
+
+def _describe_cost(candidate: TieringCandidate, saving: SavingEstimate, prices: Prices) -> str:
+    log_name = "WAL" if candidate.kind == "table" else "oplog"
+    return (
+        f"The move needs {format_bytes(saving.extra_bytes)} of extra disk space, writes "
+        f"{format_bytes(saving.wal_bytes)} of {log_name}, and saves {saving.per_month:z,.2f} {prices.currency} a month."
+    )
 
 
 def trial_policy(candidate: TieringCandidate, age: Span | None = None) -> str:

@@ -25,4 +25,5 @@ def suggest_move_when(names: Iterable[str], *, is_collection: bool) -> Iterator[
     yield CandidateFinding(
         f"old rows will move whatever their {name} is",
         f"To keep unfinished rows until they are finished, add a condition such as `move_when: {example}`.",
+        needs_decision=True,
     )

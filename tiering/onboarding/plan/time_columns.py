@@ -242,14 +242,14 @@ def time_findings(candidate: TieringCandidate, time: TimeColumn, zone: str) -> I
     """Yield warnings about the chosen time column, such as a missing time zone or rows without a timestamp."""
     if time.needs_zone:
         remedy = "Change `time_zone` if that is wrong."
-        yield CandidateFinding(f"{time.name} has no time zone; the draft says {zone}", remedy)
+        yield CandidateFinding(f"{time.name} has no time zone; the draft says {zone}", remedy, needs_decision=True)
     if time.format is TimeFormat.SNOWFLAKE:
         remedy = "Change `time_epoch` and `time_shift` to those of your generator. Sonyflake needs `time_tick: 10`."
-        yield CandidateFinding(
-            f"the epoch of the IDs in {time.name} is unknown, so the draft uses Twitter's epoch", remedy
-        )
+        text = f"the epoch of the IDs in {time.name} is unknown, so the draft uses Twitter's epoch"
+        yield CandidateFinding(text, remedy, needs_decision=True)
     if undated_count := round(candidate.days.get(None, 0)):
-        yield CandidateFinding(f"{time.name} has no time in about {undated_count:,} of the rows, which never move")
+        text = f"{time.name} has no time in about {undated_count:,} of the rows, which never move"
+        yield CandidateFinding(text, needs_decision=undated_count > OUTLIER_SHARE * candidate.row_count)
 
 
 def _is_rival(other: TimeColumn, chosen: TimeColumn) -> bool:

@@ -1,0 +1,30 @@
+"""What the user has asked `tiering init` to draft."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from tiering.onboarding.plan.candidates import MoveAge
+
+
+@dataclass(frozen=True, slots=True)
+class DraftRequest:
+    """The arguments of `tiering init` that decide what is drafted.
+
+    Attributes:
+        names: The tables and collections to inspect. If empty, everything of at least `size_bytes_min` is inspected.
+        zone: The time zone to propose for times that have none.
+        time_names: The time column that the user chose for a table or collection.
+    """
+
+    age: MoveAge
+    names: Collection[str] = ()
+    size_bytes_min: int = 0
+    zone: str = "UTC"
+    time_names: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def has_new_defaults(self) -> bool:
+        """Whether the draft may differ from that of release 0.8, on which scripts with `--after` rely."""
+        return self.age.is_calendar
