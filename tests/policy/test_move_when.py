@@ -51,7 +51,7 @@ def test_a_condition_is_kept_as_written_and_children_have_none(condition):
         ("id IN (table done)", "subquery"),
         ("", "must be an SQL condition"),
         (None, "must be an SQL condition"),
-        (True, "must be an SQL condition"),
+        (False, "must be an SQL condition"),
         ({"status": "closed"}, "must be an SQL condition"),
     ],
 )

@@ -153,7 +153,7 @@ def read_verdict(stores: Stores, dataset: Dataset, span: TimeRange, now: datetim
     # The moves are read before the survey, so a unit whose move commits in between is found in its new tier.
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     checked_begins = {move.unit.begin for move in moves if move.transition in transitions and move.details.is_checked}
-    residences, newest = survey_dataset(stores, dataset)
+    residences, newest = survey_dataset(stores, dataset, now=now)
     plan = plan_moves(dataset, residences, newest, now, transitions, read_active_pins(stores, dataset, now))
     return verdict_of(span.limit_plan(plan), residences, checked_begins)
 

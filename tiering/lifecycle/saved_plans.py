@@ -141,7 +141,7 @@ def make_plans(
         # Read before the survey, so that a move recorded meanwhile counts as newer than the plan.
         position = records.latest_move_id(connection)
         past_moves = records.past_moves(connection, SAMPLE_MOVES_MAX)
-    surveys = [(dataset, *survey_dataset(stores, dataset, is_routine=is_routine)) for dataset in datasets]
+    surveys = [(dataset, *survey_dataset(stores, dataset, is_routine=is_routine, now=now)) for dataset in datasets]
     pins = [read_active_pins(stores, dataset, now) for dataset, _, _ in surveys]
     seconds = time.perf_counter() - started_at
 

@@ -23,6 +23,7 @@ from tiering.model.columns import EXACT_COLUMN as EXACT_COLUMN
 from tiering.model.columns import Column as Column
 from tiering.model.columns import Kind as Kind
 from tiering.model.columns import LakeColumn as LakeColumn
+from tiering.model.defaults import AgeFrom, Defaults
 from tiering.model.fingerprint import FINGERPRINT_VERSION as FINGERPRINT_VERSION
 from tiering.model.fingerprint import ColumnPrint as ColumnPrint
 from tiering.model.fingerprint import Fingerprint as Fingerprint
@@ -256,6 +257,7 @@ class Dataset:
             alone.
         move_when: The condition that an old row must meet to be moved, as SQL or as a MongoDB filter in Extended JSON.
             Empty if all old rows move. A child dataset has none, because its rows follow their parent row.
+        age_from: Up to which time ages are measured. None if the policy does not choose, which means the newest row.
     """
 
     name: str
@@ -299,6 +301,12 @@ class Dataset:
     time_tick: int = 1
     move_when: str = ""
     route: str = "auto"
+    age_from: AgeFrom | None = None
+
+    @property
+    def ages_by_calendar(self) -> bool:
+        """Whether rows get older as time passes, even if no newer rows arrive."""
+        return self.age_from is AgeFrom.CALENDAR
 
     @property
     def is_tiered(self) -> bool:
@@ -472,6 +480,7 @@ class Policies:
         restore_window: How far back users may restore Tiering's metadata database with their own backup tools.
         backup_window: How long a replaced Parquet file must stay on S3, because Tiering's backups may refer to it.
         long_term_window: The longest retention of a weekly, monthly or yearly backup of PostgreSQL.
+        defaults: The settings that the key `defaults` and their own top-level keys select.
     """
 
     classes: tuple[Policy, ...]
@@ -488,6 +497,7 @@ class Policies:
     budget: SpaceBudget = SpaceBudget()
     run_budget_bytes: int | None = None
     long_term_window: timedelta = timedelta()
+    defaults: Defaults = Defaults()
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""
@@ -594,6 +604,10 @@ class Plan:
     """The moves that are due for a dataset at `now`, and the reasons why its other time ranges are not moved.
 
     Computing a plan writes nothing.
+
+    Attributes:
+        reference: The time up to which ages are measured, or None if that takes a row and the dataset has none.
+        expiry_reference: The same for expiry. It is earlier than `reference` if the date is not confirmed.
     """
 
     dataset: str
@@ -601,6 +615,7 @@ class Plan:
     reference: datetime | None
     moves: tuple[Move, ...]
     stays: tuple[Stay, ...]
+    expiry_reference: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)

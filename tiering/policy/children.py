@@ -68,7 +68,7 @@ def _with_inherited_keys(
         raise (at / "append_only").error(
             f"{root.name} has `move_when`, so its child rows need a key, by which they return if their parent row is "
             "inserted again",
-            f"Write a `key` instead of `append_only`, or remove `move_when` from {root.name}.",
+            f"Write a `key` instead of `append_only`, or write `move_when: true` for {root.name}.",
         )
     required_keys = ("table",) if body.get("append_only") else ("table", "key")
     for name in (name for name in required_keys if not body.get(name)):

@@ -26,12 +26,16 @@ from collections.abc import Collection, Mapping
 
 from tiering.errors import PolicyError
 from tiering.model import Policy, Span
+from tiering.policy import defaults, move_when
 from tiering.policy.reader import PolicyKey
 from tiering.policy.spans import is_never_longer
 from tiering.policy.spellings import SECTION_HINTS
 
 STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
 """The age settings of a data class, in the order of the short form `7d/2y/7d/10y`."""
+
+INHERITED_KEYS = (defaults.AGE_FROM, move_when.KEY)
+"""The keys of a dataset that its data class can set for it."""
 
 IN_TIME_ORDER = ("hot_to_warm", "compression", "warm_to_cold", "retention")
 NEVER = ("–", "—", "-", "", "none", "never")
@@ -53,10 +57,10 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
     classes: dict[str, Policy] = {}
     class_by_deployment: dict[str, str] = {}
     for name, body in document.items():
-        if name in sections:
+        if name in sections or is_setting(name, body):
             continue
         if not _has_ages(body):
-            advice = _suggest_section(name, sections, 0.6) or f"Sections: {', '.join(sections)}."
+            advice = _suggest_section(name, [*sections, *defaults.KEYS], 0.6) or f"Sections: {', '.join(sections)}."
             hint = (
                 SECTION_HINTS.get(name)
                 or f"{advice} To define a data class with this name, give it ages, such as {_EXAMPLE}."
@@ -71,6 +75,11 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
                 raise PolicyError(exc.operation, exc.subject, exc.cause, f"{advice} If not: {exc.hint}") from None
             raise
     return classes
+
+
+def is_setting(name: object, body: object) -> bool:
+    """Return whether a top-level key is `defaults` or one of its settings. Older files may have classes so named."""
+    return name in defaults.KEYS and not _has_ages(body)
 
 
 def _reject_sections(datasets: object, sections: Collection[str], at: PolicyKey) -> None:
@@ -123,7 +132,11 @@ def _read_policy(name: str, body: object, at: PolicyKey) -> Policy:
                 "Write, for example, 7d/2y/–/10y.",
             )
         body = dict(zip(STAGES, parts, strict=True))
-    policy = Policy(name=name, **(dict.fromkeys(STAGES) | read_ages(body, at)))
+    fields = at.read_mapping(body, (*STAGES, *INHERITED_KEYS))
+    if defaults.AGE_FROM in fields:
+        defaults.read_age_from(fields[defaults.AGE_FROM], at / defaults.AGE_FROM)
+    ages = read_ages({key: value for key, value in fields.items() if key in STAGES}, at)
+    policy = Policy(name=name, **(dict.fromkeys(STAGES) | ages))
     require_retention(policy, body, at)
     check_stages(policy, at)
     return policy

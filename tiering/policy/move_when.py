@@ -1,4 +1,4 @@
-"""Parse a dataset's `move_when` setting, the condition that an old row must meet before it is moved.
+"""Parse the setting `move_when` of a dataset or a class, the condition that an old row must meet before it is moved.
 
 This module checks only what the text shows. The database checks the rest, such as the names of the columns.
 """
@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+from tiering.errors import PolicyError
 from tiering.model import Dataset, Form
 from tiering.policy.reader import PolicyKey
 
@@ -33,8 +34,31 @@ _REFUSED_OPERATORS = {
 }
 
 
+def inherit_move_when(value: object, dataset: Dataset, at: PolicyKey) -> str:
+    """Return the condition that a dataset without its own gets from its class, whose key is `at`.
+
+    A condition that does not fit the dataset is refused, because ignoring it would move unfinished rows.
+    """
+    if not dataset.is_tiered:
+        return ""
+    try:
+        return read_move_when(value, dataset, at)
+    except PolicyError as exc:
+        hint = (
+            f"Correct the condition, or give {dataset.name} its own `{KEY}`. With `{KEY}: true`, all of its old rows "
+            "move."
+        )
+        raise at.error(f"the dataset {dataset.name} cannot use the condition of its class: {exc.cause}", hint) from None
+
+
 def read_move_when(value: object, dataset: Dataset, at: PolicyKey) -> str:
-    """Return a table's condition as SQL, or a collection's filter as Extended JSON. Raises PolicyError."""
+    """Return a table's condition as SQL, a collection's filter as Extended JSON, or "" for `true`.
+
+    Raises:
+        PolicyError: The value is no condition, or the dataset cannot have one.
+    """
+    if value is True:
+        return ""
     if not dataset.has_rows:
         raise at.error("this key applies only to tables and collections", "Remove the key from the policy file.")
     if dataset.tenant_retention:

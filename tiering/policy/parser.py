@@ -31,9 +31,11 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
+from tiering.model.defaults import Defaults
 from tiering.policy import (
     adoption,
     backups,
+    defaults,
     gateway,
     move_when,
     recovery,
@@ -46,7 +48,7 @@ from tiering.policy import (
 )
 from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, read_run_budget
 from tiering.policy.children import read_datasets
-from tiering.policy.classes import check_stages, read_ages, read_classes, require_retention
+from tiering.policy.classes import check_stages, is_setting, read_ages, read_classes, require_retention
 from tiering.policy.field_kinds import FIELD_KINDS
 from tiering.policy.key_times import SNOWFLAKE_KEYS, with_key_time
 from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING
@@ -80,7 +82,7 @@ OPTIONAL_KEYS = (
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", *SNOWFLAKE_KEYS, "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
-    move_when.KEY,
+    *(move_when.KEY, defaults.AGE_FROM),
 )
 
 NAME_LENGTH_MAX = 40
@@ -120,11 +122,15 @@ def parse_policies(text: str, file: str) -> Policies:
     windows = {
         name: (at / "sweep" / name).read_span(sweep.get(name, default)) for name, default in SWEEP_DEFAULTS.items()
     }
+    settings = defaults.read_defaults({name: body for name, body in document.items() if is_setting(name, body)}, at)
+
+    def read_dataset(name: Any, body: Any) -> Dataset:
+        dataset = _read_dataset(name, body, classes, at / "datasets" / name)
+        return _with_inherited_keys(dataset, body, document[dataset.policy.name], settings, at)
+
     policies = Policies(
         classes=tuple(classes.values()),
-        datasets=read_datasets(
-            datasets, lambda name, body: _read_dataset(name, body, classes, at / "datasets" / name), at / "datasets"
-        ),
+        datasets=read_datasets(datasets, read_dataset, at / "datasets"),
         undo_window=windows["undo_window"],
         grace=windows["grace"],
         version="",
@@ -137,6 +143,7 @@ def parse_policies(text: str, file: str) -> Policies:
         backup_window=backups.read_backup_window(document, at),
         budget=read_budget(sweep, at / "sweep"),
         run_budget_bytes=read_run_budget(sweep, at / "sweep"),
+        defaults=settings,
     )
     check_sources(policies.datasets, at / "datasets")
     return replace(policies, version=_hash_policies(policies))
@@ -206,10 +213,26 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
     if "tenant_retention" in fields:
         rule = read_tenant_retention(fields["tenant_retention"], dataset, at / "tenant_retention")
         dataset = replace(dataset, tenant_retention=rule)
+    return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
+
+
+def _with_inherited_keys(
+    dataset: Dataset, fields: dict[str, Any], class_body: object, settings: Defaults, file: PolicyKey
+) -> Dataset:
+    """Return the dataset with its `age_from` and `move_when`, which it may get from its class or from the top level."""
+    at = file / "datasets" / dataset.name
+    class_fields = class_body if isinstance(class_body, dict) else {}
+    age_from = settings.age_from
+    for source in (class_fields, fields):
+        if defaults.AGE_FROM in source:
+            age_from = defaults.read_age_from(source[defaults.AGE_FROM], at / defaults.AGE_FROM)
+    condition = ""
     if move_when.KEY in fields:
         condition = move_when.read_move_when(fields[move_when.KEY], dataset, at / move_when.KEY)
-        dataset = replace(dataset, move_when=condition)
-    return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
+    elif move_when.KEY in class_fields and "parent" not in fields:
+        class_at = file / dataset.policy.name / move_when.KEY
+        condition = move_when.inherit_move_when(class_fields[move_when.KEY], dataset, class_at)
+    return replace(dataset, age_from=age_from, move_when=condition)
 
 
 def _with_overrides(data_class: Policy, fields: dict[str, Any], at: PolicyKey, *, expires: bool) -> Policy:
@@ -524,6 +547,9 @@ def _load_yaml(text: str, at: PolicyKey) -> object:
         if root is None:
             raise at.error("the file is empty", "Start from the policies.yaml that ships with this project.")
         _check_node(root, at, 0)
+        for key, value in root.value if isinstance(root, yaml.MappingNode) else ():
+            if key.value == defaults.KEY and isinstance(value, yaml.ScalarNode):
+                value.tag = "tag:yaml.org,2002:str"  # as a number, release 0.10 would be read as 0.1
 
     try:
         return read_yaml(text, check)
@@ -586,5 +612,6 @@ def _versioned_fields(dataset: Dataset) -> dict[str, Any]:
     ignored_names.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
     ignored_names |= {"schema", "index"}  # they affect no move
     ignored_names |= {"late"} if dataset.late == "complete" else set()  # the default of a collection
+    ignored_names |= set() if dataset.ages_by_calendar else {"age_from"}  # `newest_row` is what it meant before
     ignored_names |= {"parent", "children"}  # each has its own entry, and a child's time column names its root
     return {name: value for name, value in asdict(dataset).items() if name not in ignored_names}

@@ -2,9 +2,8 @@
 
 `plan_moves` is the entry point. It does no I/O: planning/survey.py collects its input, and steps.py runs the moves.
 
-A range's age is counted from its end, so it only moves when its youngest possible row is old enough. Ages are measured
-up to the dataset's newest row, or up to now if that is earlier. A stalled feed or a wrong clock therefore cannot make
-all data look old.
+A range's age is counted from its end, so it only moves when its youngest possible row is old enough. ages.py says up to
+which time ages are measured.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from datetime import datetime
 from enum import Enum
 
 from tiering.errors import VerificationError
+from tiering.lifecycle.plan.ages import age_reference, expiry_reference
 from tiering.lifecycle.plan.placement import NO_PINS, SHIFTABLE_TRANSITIONS, ActivePins, pin_reason, shift_policy
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
 from tiering.lifecycle.plan.waiting import describe_waiting
@@ -73,21 +73,22 @@ class LateRows(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _PlanClock:
-    """The current time and the `reference` time up to which a plan measures ages (None if there are no rows)."""
+    """The current time, and the times up to which a plan measures ages, as in `Plan`."""
 
     now: datetime
     reference: datetime | None
-    cutoffs: dict[Span, datetime] = field(default_factory=dict)
+    expiry_reference: datetime | None
+    cutoffs: dict[tuple[datetime, Span], datetime] = field(default_factory=dict)
     """A cache of the time before which data has reached each age, because thousands of time ranges use the same few
     ages.
     """
 
-    def is_past(self, end: datetime, span: Span | None) -> bool:
-        if span is None or self.reference is None:
+    def is_past(self, end: datetime, span: Span | None, reference: datetime | None) -> bool:
+        if span is None or reference is None:
             return False
-        if span not in self.cutoffs:
-            self.cutoffs[span] = subtract_span(self.reference, span)
-        return end <= self.cutoffs[span]
+        if (reference, span) not in self.cutoffs:
+            self.cutoffs[reference, span] = subtract_span(reference, span)
+        return end <= self.cutoffs[reference, span]
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +104,11 @@ class _UnitCase:
     clock: _PlanClock
 
     def is_due(self, span: Span | None) -> bool:
-        return self.clock.is_past(self.home.unit.end, span)
+        return self.clock.is_past(self.home.unit.end, span, self.clock.reference)
+
+    @property
+    def is_past_retention(self) -> bool:
+        return self.clock.is_past(self.home.unit.end, self.policy.retention, self.clock.expiry_reference)
 
 
 def plan_moves(
@@ -131,8 +136,8 @@ def plan_moves(
         VerificationError: The plan failed its own sanity check. This is a bug, and nothing may be moved.
     """
     now = in_utc(now)
-    reference = None if newest_row_at is None else min(on_clock(dataset, now), in_utc(newest_row_at))
-    clock = _PlanClock(now, reference)
+    reference = age_reference(dataset, newest_row_at, now)
+    clock = _PlanClock(now, reference, expiry_reference(dataset, newest_row_at, now))
     moves: list[Move] = []
     stays: list[Stay] = []
     for residence in sorted(residences, key=lambda item: (item.unit.begin, item.unit.end)):
@@ -144,7 +149,7 @@ def plan_moves(
             moves.append(verdict)
         else:
             stays.append(Stay(residence.unit, residence.tier, verdict))
-    plan = Plan(dataset.name, now, reference, tuple(moves), tuple(stays))
+    plan = Plan(dataset.name, now, reference, tuple(moves), tuple(stays), clock.expiry_reference)
     check_plan(plan, dataset, residences, pins)
     return plan
 
@@ -319,7 +324,7 @@ def _resume_open_move(
         return (Reason("moving", "a correction was interrupted; the next run cancels its move", case.clock.now),)
     if step is Transition.EXPIRE and case.home.hold:
         return (_hold_reason(case.home), Reason("moving", f"{step} stopped at {state} by the hold"))
-    if step is Transition.EXPIRE and not case.is_due(case.policy.retention):
+    if step is Transition.EXPIRE and not case.is_past_retention:
         # It may have started under another policy or a wrong date, so an expiry is re-evaluated before it resumes.
         return (Reason("moving", f"{step} is open at {state}, but the policy in force does not allow it"),)
     if step not in transitions:
@@ -333,7 +338,7 @@ def _next_transition(case: _UnitCase) -> Transition | None:
     """Return the kind of move that is due next for a time range, or None if nothing is due."""
     residence = case.home
     policy = case.policy
-    may_expire = case.is_due(policy.retention) and not residence.hold
+    may_expire = case.is_past_retention and not residence.hold
     if not case.dataset.has_rows:
         if residence.tier is Tier.EXPIRED:
             return None
@@ -346,7 +351,7 @@ def _next_transition(case: _UnitCase) -> Transition | None:
     if residence.tier is Tier.EXPIRED:
         # Rows that arrive after their unit expired are expired too, unless its retention has been extended since. Then
         # they start the unit again, but not while an undo could still bring back its other rows from the trash.
-        is_revived = not case.is_due(policy.retention) and not residence.location
+        is_revived = not case.is_past_retention and not residence.location
         if may_expire:
             step = Transition.EXPIRE
         elif is_revived:
@@ -424,8 +429,8 @@ def _stay_reasons(case: _UnitCase) -> tuple[Reason, ...]:
     reasons = [_hold_reason(residence)] if residence.hold else []
     if residence.tier is Tier.EXPIRED:
         late = f"; {plural(residence.late_count, 'late row')} waiting in the hot tier" if residence.late_count else ""
-        text = "its retention is over" if case.is_due(case.policy.retention) else "it expired under a shorter retention"
-        if late and residence.location and not case.is_due(case.policy.retention):
+        text = "its retention is over" if case.is_past_retention else "it expired under a shorter retention"
+        if late and residence.location and not case.is_past_retention:
             late += f" until its trash is swept, or brought back: tiering undo {residence.unit.name}"
         return (*reasons, Reason("expired", f"{text}{late}"))
     if residence.late_count and _needs_restore(residence):
@@ -587,7 +592,7 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
         if not stay.reasons:
             raise _invalid_plan_error(str(stay.unit), "the plan says that this time range stays without a reason")
 
-    clock = _PlanClock(plan.now, plan.reference)
+    clock = _PlanClock(plan.now, plan.reference, plan.expiry_reference)
     for move in plan.moves:
         residence = by_begin[move.unit.begin]
         is_hot = residence.tier is Tier.HOT and dataset.has_rows
@@ -615,7 +620,8 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
             continue
         case = _UnitCase(dataset, residence, _effective_policy(dataset, residence, pins), pins, clock)
         span = _transition_ages(case)[move.transition]
-        if span is None or plan.reference is None or subtract_span(plan.reference, span) < residence.unit.end:
+        reference = plan.expiry_reference if move.transition is Transition.EXPIRE else plan.reference
+        if span is None or reference is None or subtract_span(reference, span) < residence.unit.end:
             raise _invalid_plan_error(
                 str(move.unit), f"the plan includes {move.transition} for this time range, although it is too young"
             )

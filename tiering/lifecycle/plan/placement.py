@@ -360,7 +360,8 @@ def plan_placement(
     """
     if newest_row_at is None:
         return PlacementOutcome(dataset.name, now, "no rows: nothing to place", ())
-    scorer = _Scorer(dataset, placement, heat, min(now, newest_row_at), now, {(p.begin, p.transition): p for p in pins})
+    reference = now if dataset.ages_by_calendar else min(now, newest_row_at)
+    scorer = _Scorer(dataset, placement, heat, reference, now, {(p.begin, p.transition): p for p in pins})
     decisions = [
         scorer.decide_dataset(step, newest_row_at)
         for step in SHIFTABLE_TRANSITIONS

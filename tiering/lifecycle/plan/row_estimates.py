@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import pairwise
 
+from tiering.lifecycle.plan.ages import age_reference
 from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import on_clock
@@ -67,7 +68,5 @@ def hot_cutoff(dataset: Dataset, newest: datetime | None, now: datetime) -> date
     """Return the time by which a time range must have ended to be due to leave the hot tier, by the unadjusted
     policy.
     """
-    reference = on_clock(dataset, now)
-    if newest:
-        reference = min(reference, newest)
+    reference = age_reference(dataset, newest, now) or on_clock(dataset, now)
     return subtract_span(reference, dataset.policy.hot_age) if dataset.policy.hot_age else reference

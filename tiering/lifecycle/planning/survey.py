@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 from tiering import errors
@@ -67,16 +67,17 @@ def require_dataset(stores: Stores, name: str) -> Dataset:
 
 
 def survey_dataset(
-    stores: Stores, dataset: Dataset, *, is_routine: bool = False
+    stores: Stores, dataset: Dataset, *, is_routine: bool = False, now: datetime | None = None
 ) -> tuple[list[Residence], datetime | None]:
     """Return where each time range of a dataset is stored, and the time of the dataset's newest row.
 
     The hot tier is read before Tiering's metadata, so a range that moves in between is found at its new location.
 
     With `is_routine`, no large table is scanned, and row counts are estimated. If the time column has no B-tree index,
-    the newest row and the list of ranges are estimated too (see table_search.py).
+    the newest row and the list of ranges are estimated too (see table_search.py). The rows that wait for `move_when`
+    are counted in the ranges that are old enough to move at `now`, by default the current time.
     """
-    return surveyor_of(stores, dataset).locate_units(is_routine)
+    return surveyor_of(stores, dataset).locate_units(is_routine, now or datetime.now(UTC))
 
 
 def list_remaining_units(stores: Stores, dataset: Dataset) -> list[Residence]:
@@ -102,7 +103,7 @@ class DatasetSurveyor:
     stores: Stores
     dataset: Dataset
 
-    def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
+    def locate_units(self, is_routine: bool, now: datetime) -> tuple[list[Residence], datetime | None]:
         """Return where each time range of the dataset is stored, and the time of the newest row."""
         return files.survey_files(self.stores, self.dataset)
 
@@ -122,10 +123,10 @@ class DatasetSurveyor:
 
 
 class _TableSurveyor(DatasetSurveyor):
-    def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
+    def locate_units(self, is_routine: bool, now: datetime) -> tuple[list[Residence], datetime | None]:
         require_definition(self.stores, self.dataset)
         hot_survey = survey_hot_table(self.stores, self.dataset, is_routine=is_routine)
-        hot_survey, waiting = divide_table_rows(self.stores, self.dataset, hot_survey)
+        hot_survey, waiting = divide_table_rows(self.stores, self.dataset, hot_survey, now)
         residences, newest = _join_ledger(self.stores, self.dataset, hot_survey, waiting, finds_doubled=True)
         if dropped := find_dropped_relative(self.stores, self.dataset):
             return [replace(residence, dropped_table=dropped.hot_table) for residence in residences], None
@@ -167,10 +168,10 @@ class _TableSurveyor(DatasetSurveyor):
 
 
 class _DocumentSurveyor(DatasetSurveyor):
-    def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
+    def locate_units(self, is_routine: bool, now: datetime) -> tuple[list[Residence], datetime | None]:
         require_definition(self.stores, self.dataset)
         hot_survey = locations.survey_hot(self.stores, self.dataset, is_routine=is_routine)
-        return _join_ledger(self.stores, self.dataset, *divide_documents(self.stores, self.dataset, hot_survey))
+        return _join_ledger(self.stores, self.dataset, *divide_documents(self.stores, self.dataset, hot_survey, now))
 
     def explain_undated(self) -> tuple[Reason, ...]:
         hot = locations.hot_collection(self.stores, self.dataset)
@@ -297,7 +298,7 @@ def plan_dataset(
 
     With `is_routine`, large tables are estimated instead of scanned.
     """
-    residences, newest = survey_dataset(stores, dataset, is_routine=is_routine)
+    residences, newest = survey_dataset(stores, dataset, is_routine=is_routine, now=now)
     pins = read_active_pins(stores, dataset, now)
     plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins, late_rows)
     plan = align_with_family(stores, plan, residences, is_preview=late_rows is LateRows.ASSUME_MERGED)
@@ -334,7 +335,7 @@ def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence
         relative_residences, _ = survey_dataset(stores, relative, is_routine=True)
         # One clock for all: without hot rows, each member would measure ages against its own newest unit.
         relative_plan = plan_moves(
-            relative, relative_residences, plan.reference, plan.now, [Transition.EXPIRE], late_rows=late_rows
+            relative, relative_residences, plan.expiry_reference, plan.now, [Transition.EXPIRE], late_rows=late_rows
         )
         relative_plans.append(relative_plan)
     return hold_back_expiries(plan, residences, relative_plans)

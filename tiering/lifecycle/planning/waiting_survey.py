@@ -18,6 +18,7 @@ from tiering.lifecycle.documents import locations
 from tiering.lifecycle.planning.hot_survey import HotSurvey
 from tiering.lifecycle.planning.row_survey import COUNTED_MAX, count_rows, movable_rows_condition
 from tiering.model import Dataset, Unit
+from tiering.model.table_time import on_clock
 from tiering.policy.spans import EARLIEST, subtract_span
 from tiering.stores.ledger.placement import list_pins
 from tiering.stores.opening import Stores
@@ -37,7 +38,9 @@ class _Division:
     waiting_count: int
 
 
-def divide_table_rows(stores: Stores, dataset: Dataset, survey: HotSurvey) -> tuple[HotSurvey, WaitingCounts]:
+def divide_table_rows(
+    stores: Stores, dataset: Dataset, survey: HotSurvey, now: datetime
+) -> tuple[HotSurvey, WaitingCounts]:
     """Subtract the rows that wait for `move_when` from the survey of a table. Return the new survey, and their number.
 
     If the condition is invalid, nothing is subtracted. It is then reported as an obstacle, which stops all moves.
@@ -47,21 +50,24 @@ def divide_table_rows(stores: Stores, dataset: Dataset, survey: HotSurvey) -> tu
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
         if not partitions.relation_exists(connection, dataset.table) or find_condition_obstacles(connection, dataset):
             return survey, {}
-    return _divide(stores, dataset, survey, dict(survey[1]), partial(_count_table_rows, stores, dataset))
+    return _divide(stores, dataset, survey, now, dict(survey[1]), partial(_count_table_rows, stores, dataset))
 
 
-def divide_documents(stores: Stores, dataset: Dataset, survey: HotSurvey) -> tuple[HotSurvey, WaitingCounts]:
+def divide_documents(
+    stores: Stores, dataset: Dataset, survey: HotSurvey, now: datetime
+) -> tuple[HotSurvey, WaitingCounts]:
     """Subtract the documents that wait for `move_when` from the survey of a collection, and return their number too."""
     if not dataset.move_when:
         return survey, {}
     hot_counts = {residence.unit: residence.row_count for residence in survey[0]}
-    return _divide(stores, dataset, survey, hot_counts, partial(_count_documents, stores, dataset))
+    return _divide(stores, dataset, survey, now, hot_counts, partial(_count_documents, stores, dataset))
 
 
 def _divide(
     stores: Stores,
     dataset: Dataset,
     survey: HotSurvey,
+    now: datetime,
     hot_counts: Mapping[Unit, int],
     count: Callable[[Unit], _Division],
 ) -> tuple[HotSurvey, WaitingCounts]:
@@ -71,7 +77,7 @@ def _divide(
     """
     residences, late_counts, newest = survey
     moved_begins = {begin for begin, _ in stores.ledger.unit_bounds(dataset.name)}
-    cutoff = _latest_due_end(stores, dataset, newest)
+    cutoff = _latest_due_end(stores, dataset, on_clock(dataset, now) if dataset.ages_by_calendar else newest)
     corrections = {}
     waiting_counts = {}
     for unit in (unit for unit in hot_counts if unit.end <= cutoff or unit.begin in moved_begins):
@@ -94,11 +100,11 @@ def _divide(
     return (new_residences, new_late_counts, newest), waiting_counts
 
 
-def _latest_due_end(stores: Stores, dataset: Dataset, newest: datetime | None) -> datetime:
+def _latest_due_end(stores: Stores, dataset: Dataset, reference: datetime | None) -> datetime:
     """Return a time after which no range that is due to leave the hot tier can end. Younger ranges need not be read."""
-    if newest is None or dataset.policy.hot_age is None:
+    if reference is None or dataset.policy.hot_age is None:
         return EARLIEST
-    cutoff = subtract_span(newest, dataset.policy.hot_age)
+    cutoff = subtract_span(reference, dataset.policy.hot_age)
     advances = [-pin.shift_seconds for pin in list_pins(stores.warm, dataset.name) if pin.shift_seconds < 0]
     # The extra days allow for an age in months, which a pin converts to days.
     return cutoff + timedelta(days=4, seconds=max(advances)) if advances else cutoff

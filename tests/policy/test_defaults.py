@@ -1,0 +1,95 @@
+"""The key `defaults`, and the keys that a dataset inherits from its class or from the top level."""
+
+from random import Random
+
+import pytest
+import yaml
+
+from tests.support.seeds import choose_seed
+from tiering.errors import PolicyError
+from tiering.model.defaults import AgeFrom
+from tiering.policy.parser import parse_policies
+
+SHOP = {"warm_to_cold": "1y", "retention": "10y"}
+ORDERS = {"class": "shop", "table": "public.orders", "time_column": "at", "key": ["id"], "unit": "1mo"}
+ITEMS = {"parent": "orders", "table": "public.items", "key": ["id"]}
+EVENTS = {"class": "shop", "collection": "events", "time_column": "at", "key": ["_id"], "unit": "1mo"}
+CLOSED = "status = 'closed'"
+
+
+def parse(head="", shop=(), orders=(), **others):
+    datasets = {"orders": ORDERS | dict(orders), "items": ITEMS} | others
+    return parse_policies(f"{head}\n" + yaml.safe_dump({"shop": SHOP | dict(shop), "datasets": datasets}), "p.yaml")
+
+
+@pytest.mark.parametrize("value", ["0.9", "'0.9'", '"0.9"'])
+def test_the_defaults_of_0_9_select_calendar_ages(value):
+    policies = parse(f"defaults: {value}")
+    assert policies.defaults.age_from is AgeFrom.CALENDAR
+    assert policies == parse("age_from: calendar")
+    assert policies.version != parse().version
+
+
+@pytest.mark.parametrize("value", ["0.10", "0.90", "0.8", "1", "0.9.0", "latest", "", "true", "[0.9]", "{a: 1}"])
+def test_an_unknown_release_is_refused_as_it_was_written(value):
+    with pytest.raises(PolicyError, match=r"defaults.*does not know.*`defaults: 0\.9`") as refused:
+        parse(f"defaults: {value}")
+    assert value.startswith(("[", "{")) or repr(value) in refused.value.cause
+
+
+@pytest.mark.parametrize("name", ["defaults", "age_from"])
+@pytest.mark.parametrize("ages", ["7d/2y/–/10y", "{hot_to_warm: 7d, warm_to_cold: 2y, retention: 10y}"])
+def test_a_class_with_the_name_of_a_new_key_keeps_its_meaning(name, ages):
+    orders, _ = parse(f"{name}: {ages}", orders={"class": name}).datasets
+    assert (orders.policy.name, str(orders.policy.warm_to_cold), orders.age_from) == (name, "2y", None)
+
+
+def test_the_nearest_age_from_wins_and_only_the_calendar_changes_the_version():
+    seed = choose_seed()
+    random = Random(seed)
+    released_version = parse().version
+    for _ in range(60):
+        release = random.choice([None, "calendar"])
+        top, of_class, own = (random.choice([None, *map(str, AgeFrom)]) for _ in range(3))
+        head = ("defaults: 0.9\n" if release else "") + (f"age_from: {top}" if top else "")
+        policies = parse(head, {"age_from": of_class} if of_class else {}, {"age_from": own} if own else {})
+        expected = own or of_class or top or release
+        assert [dataset.age_from for dataset in policies.datasets] == [expected, expected], seed
+        assert (policies.version == released_version) == (expected != "calendar"), seed
+
+
+@pytest.mark.parametrize(
+    ("place", "arguments"),
+    [
+        ("age_from", {"head": "age_from: today"}),
+        ("shop.age_from", {"shop": {"age_from": "today"}}),
+        ("datasets.orders.age_from", {"orders": {"age_from": "today"}}),
+        ("datasets.items.age_from", {"items": ITEMS | {"age_from": "calendar"}}),
+    ],
+)
+def test_a_wrong_age_from_is_refused_where_it_stands(place, arguments):
+    with pytest.raises(PolicyError) as refused:
+        parse(**arguments)
+    assert refused.value.subject == f"p.yaml: {place}"
+
+
+def test_a_misspelt_key_is_corrected():
+    with pytest.raises(PolicyError, match="Did you mean 'defaults'"):
+        parse("default: 0.9")
+
+
+def test_move_when_of_a_class_equals_the_same_condition_on_each_parent():
+    assert parse(shop={"move_when": CLOSED}) == parse(orders={"move_when": CLOSED})
+
+
+@pytest.mark.parametrize(("own", "expected"), [("paid", "paid"), (True, "")])
+def test_a_dataset_overrides_the_move_when_of_its_class(own, expected):
+    orders, items = parse(shop={"move_when": CLOSED}, orders={"move_when": own}).datasets
+    assert (orders.move_when, items.move_when) == (expected, "")
+
+
+def test_a_dataset_that_cannot_use_the_move_when_of_its_class_must_say_so():
+    with pytest.raises(PolicyError, match=r"shop\.move_when.*events cannot use.*`move_when: true`"):
+        parse(shop={"move_when": CLOSED}, events=EVENTS)
+    for way_out in ({"move_when": True}, {"state": "declared"}):
+        assert parse(shop={"move_when": CLOSED}, events=EVENTS | way_out).dataset("events").move_when == ""

@@ -1,0 +1,24 @@
+"""The settings whose default depends on the policy key `defaults`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class AgeFrom(StrEnum):
+    """The time up to which the age of rows is measured: the current time, or that of the dataset's newest row."""
+
+    CALENDAR = "calendar"
+    NEWEST_ROW = "newest_row"
+
+
+@dataclass(frozen=True, slots=True)
+class Defaults:
+    """The top-level settings of a policy. The values here apply to a policy file without the key `defaults`.
+
+    Attributes:
+        age_from: None if the policy does not choose. Ages then count from the newest row.
+    """
+
+    age_from: AgeFrom | None = None
