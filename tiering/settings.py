@@ -17,7 +17,16 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, cast
 
-from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    SecretStr,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from tiering.compat.shipped_policy import (
@@ -27,12 +36,12 @@ from tiering.compat.shipped_policy import (
     policy_of_release,
     recorded_release,
 )
-from tiering.config import prefect_api
+from tiering.config import aws, prefect_api
 from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.backup import REREAD_PERCENT
-from tiering.model.buckets import check_endpoint, normalize_location
+from tiering.model.buckets import check_endpoint, is_directory, normalize_location, parse_lake
 from tiering.model.catalogs import parse_catalogs
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 
@@ -40,6 +49,10 @@ LEDGER_HINT = (
     "PostgreSQL is needed even if all your data is in MongoDB: it holds the ledger, which records where moved "
     "data is. To start a local PostgreSQL, run `tiering stack up`. Servers whose URLs you have exported are not "
     "started."
+)
+LAKE_HINT = (
+    "Set TIERING_LAKE to a directory or to s3://bucket/prefix, or run `tiering run`, which offers a directory in the "
+    "project. For an S3 server of your own, set TIERING_S3_URL."
 )
 ENV_FILE = Path(".env")
 OWN_POLICIES = Path("policies.yaml")
@@ -59,10 +72,49 @@ AwsAccount = Annotated[str, Field(pattern=r"^([0-9]{12})?$")]
 DatabaseKinds = Annotated[str, Field(pattern=r"^((postgresql|mongodb)(, ?(postgresql|mongodb))?)?$")]
 
 
-class BackupLocation(BaseSettings):
-    """The settings for where backups are stored: a directory, a separate S3 server, or the main S3 server."""
+class LakeLocation(BaseSettings):
+    """The setting TIERING_LAKE, from which the S3 settings and the names of the buckets are derived.
+
+    Other code reads only the derived settings. `lake_bucket` is then the absolute path if the lake is a directory. An
+    empty `s3_url`, `files_bucket` or `backup_bucket` means that there is none.
+    """
 
     model_config = _CONFIG
+
+    lake: str = Field(
+        default="",
+        description="Tiering stores the Parquet files of moved rows here. Write the absolute path of a directory, or "
+        "`s3://bucket/prefix`. The bucket is on AWS, unless `TIERING_S3_URL` names another server. See "
+        "docs/reference/object-stores.md.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _derive_from_lake(cls, values: dict[str, Any]) -> dict[str, Any]:
+        if not values.get("lake"):
+            return values
+        location = parse_lake(values["lake"])
+        if str(values.get("lake_bucket") or location).removesuffix("/") != location:
+            raise ValueError("the variable TIERING_LAKE_BUCKET names another location, so remove one of them")
+        derived = {"lake_bucket": location}
+        defaults = {}
+        if not values.get("s3_url"):
+            # On AWS, a bucket with one of the default names would be a stranger's.
+            defaults = {"files_bucket": ""} | ({} if values.get("backup_s3_url") else {"backup_bucket": ""})
+            derived["s3_url"] = ""
+            if not is_directory(location) or values.get("files_bucket") or values.get("backup_bucket"):
+                derived["s3_region"] = values.get("s3_region") or aws.find_region(os.environ)
+                derived["s3_url"] = aws.find_s3_endpoint(os.environ, derived["s3_region"])
+        return {name: value for name, value in (defaults | values | derived).items() if name in cls.model_fields}
+
+    @field_validator("lake_bucket", check_fields=False)
+    @classmethod
+    def _check_lake_bucket(cls, location: str, info: ValidationInfo) -> str:
+        return location if info.data.get("lake") else normalize_location(location)
+
+
+class BackupLocation(LakeLocation):
+    """The settings for where backups are stored: a directory, a separate S3 server, or the main S3 server."""
 
     backup_dir: Path | None = Field(
         default=None,
@@ -274,7 +326,8 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     )
     s3_url: S3Url = Field(
         description="This setting is the address of your S3 server, in the form `http(s)://host:port`, without "
-        "credentials. The URL can include a path, and options such as a private CA. See "
+        "credentials. It is required unless you set `TIERING_LAKE`. The URL can include a path, and options such as a "
+        "private CA. See "
         "docs/reference/object-stores.md#the-url."
     )
     s3_access_key: SecretStr = Field(
@@ -285,10 +338,15 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     s3_secret_key: SecretStr = Field(
         default=SecretStr(""), description="This setting is the secret key that belongs to `TIERING_S3_ACCESS_KEY`."
     )
-    s3_region: str = Field(default="us-east-1", description="This setting is the S3 region of your buckets.")
-    lake_bucket: BucketLocation = Field(
+    s3_region: str = Field(
+        default="us-east-1",
+        description="This setting is the S3 region of your buckets. If `TIERING_LAKE` names a bucket on AWS, the "
+        "default is the region in `AWS_REGION` or in your AWS profile.",
+    )
+    lake_bucket: str = Field(
         default="tiering-lake",
-        description="Tiering stores the Parquet files of moved rows in this bucket. To share a bucket, you can write "
+        description="Without `TIERING_LAKE`, Tiering stores the Parquet files of moved rows in this bucket. To share a "
+        "bucket, you can write "
         "`bucket/prefix` in any bucket setting. See docs/reference/object-stores.md#a-prefix-in-a-shared-bucket.",
     )
     backup_key: SecretStr | None = Field(
@@ -306,7 +364,9 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         "docs/reference/backups.md#requests-and-their-cost.",
     )
     files_bucket: BucketLocation = Field(
-        default="tiering-files", description="This bucket holds files such as charts, exported reports and models."
+        default="tiering-files",
+        description="This bucket holds the datasets of files, such as charts, exported reports and models. "
+        "Without such datasets, Tiering does not need it.",
     )
     iceberg_catalogs: OptionalUrl = Field(
         default=None,
@@ -494,6 +554,11 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         return url
 
     @property
+    def has_lake(self) -> bool:
+        """Whether a lake is configured. The Python client can do without one."""
+        return bool(self.lake or self.s3_url)
+
+    @property
     def is_one_database(self) -> bool:
         """Whether hot and warm tables share a database, so that a hot-to-warm move copies nothing."""
         return self.hot_pg_url.get_secret_value() == self.warm_pg_url.get_secret_value()
@@ -540,7 +605,7 @@ class RegionSettings(BackupLocation):
     s3_access_key: SecretStr = SecretStr("")
     s3_secret_key: SecretStr = SecretStr("")
     s3_region: str = "us-east-1"
-    lake_bucket: BucketLocation = "tiering-lake"
+    lake_bucket: str = "tiering-lake"
     files_bucket: BucketLocation = "tiering-files"
     witness_bucket: BucketLocation = "tiering-witness"
 
@@ -921,9 +986,20 @@ def load_url(variable: str) -> SecretStr:
     return SecretStr(read_block(variable, url) if prefect_api.is_reference(url) else url)
 
 
+def _describe_invalid_setting(path: tuple[int | str, ...], kind: str, message: str) -> str:
+    # Only the validator of TIERING_LAKE concerns the whole model, and so has no path.
+    name = f"TIERING_{path[0] if path else 'lake'}".upper()
+    if name == "TIERING_S3_URL" and kind == "missing":
+        name = f"TIERING_LAKE or {name}"
+    return f"{name} ({message[:1].lower()}{message[1:]})"
+
+
 def _invalid_settings_error(exc: ValidationError, hint: str) -> SettingsError:
-    names = ", ".join("TIERING_" + str(err["loc"][0]).upper() + f" ({err['msg'].lower()})" for err in exc.errors())
-    if any(err["type"] == "missing" and err["loc"][0] == "hot_pg_url" for err in exc.errors()):
+    names = ", ".join(_describe_invalid_setting(err["loc"], err["type"], err["msg"]) for err in exc.errors())
+    missing_fields = {err["loc"][0] for err in exc.errors() if err["type"] == "missing"}
+    if "s3_url" in missing_fields:
+        hint = LAKE_HINT if len(exc.errors()) == 1 else f"{hint} {LAKE_HINT}"
+    if "hot_pg_url" in missing_fields:
         hint = f"{hint} {LEDGER_HINT}"
     is_missing = all(err["type"] == "missing" for err in exc.errors())
     summary = "Required settings are missing." if is_missing else "A setting has an invalid value."

@@ -34,7 +34,7 @@ def _describe(name: str) -> str:
     assert field.description, f"{name} has no description"
     text = re.sub(r"docs/(\S+/(\S+)\.md(?:#[\w-]+)?)", r"[\2](../\1)", field.description).replace(". ", ".\n")
     parts = [f"### `TIERING_{name.upper()}`", text]
-    if field.is_required():
+    if field.is_required() and "required" not in text:
         parts.append("This setting is required.")
     elif isinstance(field.default, bool):
         parts.append(f"Default: `{str(field.default).lower()}`")

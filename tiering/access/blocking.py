@@ -69,15 +69,15 @@ class StoreThreads:
 
     @property
     def can_open_stores(self) -> bool:
-        """Whether the packages for reading the cold tier are installed, and the address of S3 is set."""
-        return extras.COLD.is_installed and bool(self._settings.s3_url)
+        """Whether the packages for reading the cold tier are installed, and the address of the lake is set."""
+        return extras.COLD.is_installed and self._settings.has_lake
 
     def require_stores(self) -> None:
         """Raise SettingsError if the client was opened without an object store."""
-        if not self._settings.s3_url:
+        if not self._settings.has_lake:
             hint = (
-                "Set TIERING_S3_URL and the S3 keys to the same values as on Tiering's workers, and restart the "
-                "application."
+                "Set TIERING_LAKE, or TIERING_S3_URL and the S3 keys, to the same values as on Tiering's workers, and "
+                "restart the application."
             )
             raise errors.SettingsError(
                 "read settings",

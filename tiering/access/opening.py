@@ -88,7 +88,7 @@ async def _preload_extras(settings: Settings) -> None:
     usable = [extras.ARROW]
     if settings.hot_mongo_url:
         usable.append(extras.DOCUMENTS)
-    if settings.s3_url:
+    if settings.has_lake:
         usable += [extras.COLD, extras.LIFECYCLE]
     if threading.main_thread().is_alive():  # in an exit handler, thread pools take no work
         await asyncio.to_thread(extras.preload, usable)

@@ -46,7 +46,7 @@ from tiering.model.document_location import Side
 from tiering.model.document_time import Filter, TimeField
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.policy.spans import overlaps_any, unit_bounds
-from tiering.query import connect_to_files, map_errors, open_engine, quote_literal
+from tiering.query import connect_to_files, map_errors, open_engine, quote_literal, reported_name
 from tiering.stores.bson.batches import RawBatch, document_digests, document_keys
 from tiering.stores.bson.columns import ID_COLUMN
 from tiering.stores.bson.id_texts import comparable_texts, is_among
@@ -361,17 +361,18 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
     """
     if not cold or not keys:
         return {}
-    by_location = {record.location: record.unit for record in cold}
+    locations = [record.location for record in cold]
+    by_name = {reported_name(record.location): record.unit for record in cold}
     ids_by_unit = dict[Unit, list[bytes]]()
     with open_engine(stores, "512MB", 2) as engine, map_errors("search", cold[0].unit.dataset):
-        connect_to_files(engine, stores.objects, by_location)
+        connect_to_files(engine, stores.objects, locations)
         wanted = comparable_texts(pa.array(map(format_id, keys), pa.string()))
         engine.register("wanted", pa.table({"_id": wanted}))
-        quoted_locations = ", ".join(map(quote_literal, by_location))
+        quoted_locations = ", ".join(map(quote_literal, locations))
         files = f"read_parquet([{quoted_locations}], filename = 'delete file', union_by_name = true)"
         # An `_id` in Extended JSON can have other spellings.
         join = "" if any(format_id(key).startswith("{") for key in keys) else "JOIN wanted USING (_id)"
         for batch in engine.sql(f'SELECT "delete file" AS file, _id FROM {files} {join}').to_arrow_reader():
             for row in batch.filter(is_among(batch["_id"], wanted)).to_pylist():
-                ids_by_unit.setdefault(by_location[row["file"]], []).append(id_key(parse_id(row["_id"])))
+                ids_by_unit.setdefault(by_name[row["file"]], []).append(id_key(parse_id(row["_id"])))
     return ids_by_unit

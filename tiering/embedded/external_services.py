@@ -46,6 +46,9 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
         has_own_names = service == "s3" and not _has_stack_s3_names(lines, directory)
         if any(has_own_names or not _is_stack_url(url) for url in other_urls):
             external.add(service)
+    # An embedded S3 server would replace that lake with an empty one.
+    if (lines | environment).get("TIERING_LAKE"):
+        external.add("s3")
     return external
 
 

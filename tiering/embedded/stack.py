@@ -342,6 +342,8 @@ class Stack:
         """
         values: dict[str, Any] = {name.lower(): value for name, value in self._setting_values(two_databases).items()}
         values |= {"backup_dir": None, "backup_s3_url": None}  # the environment may name another system's backups
+        if "s3" in self._services:
+            values["lake"] = ""
         return Settings(_env_file=None, **values)  # type: ignore[call-arg]
 
     def variables(self) -> dict[str, str]:

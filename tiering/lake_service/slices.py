@@ -29,6 +29,7 @@ from tiering.query import (
     choose_files,
     exact_member,
     explain_failure,
+    is_missing_file,
     map_stream_errors,
     quote_identifier,
     read_parquet_call,
@@ -148,7 +149,7 @@ class SliceReader:
             ) from exc
         except (errors.StoreUnavailable, errors.PermanentError) as exc:
             engine.has_failed = True  # DuckDB is unusable after an internal error, which a damaged file can cause
-            if "404" in exc.cause:
+            if is_missing_file(exc):
                 require_objects_exist(self._stores, records)
             explain_failure(self._stores, [scan], exc)
             raise

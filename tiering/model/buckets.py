@@ -1,10 +1,11 @@
-"""Parse object store endpoint URLs, including their options, and `bucket/prefix` locations."""
+"""Parse object store endpoint URLs, including their options, `bucket/prefix` locations, and the address of the lake."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import PurePosixPath
 from urllib.parse import unquote, urlsplit
 
 REFERENCE = "docs/reference/object-stores.md"
@@ -36,6 +37,10 @@ _URL_SCHEME = re.compile(URL_SCHEME_PATTERN)
 
 # Engines read `=` in a path as a Hive partition, and `*`, `?` and `[` as patterns.
 _SEGMENT = re.compile(r"[A-Za-z0-9._-]+")
+# A directory's path is part of a `file://` URL, which some engines decode and others do not.
+_UNSAFE_IN_PATH = re.compile(r"[=*?\[{#%\\\x00-\x1f\x7f\ud800-\udfff]")
+_OTHER_CLOUDS = ("gs", "gcs", "az", "azure", "abfs", "abfss", "wasb", "wasbs")
+_OTHER_CLOUD_ADVICE = f"only the S3 API is supported; see {REFERENCE} for the stores that offer it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,8 +104,45 @@ def parse_endpoint(text: str) -> S3Endpoint:
 
 def check_endpoint(text: str) -> str:
     """Validate an endpoint URL and return it unchanged. Raise ValueError if `parse_endpoint` rejects it."""
+    scheme = urlsplit(text).scheme
+    if scheme in ("s3", "s3a", "file") or text.startswith("/"):
+        raise ValueError(
+            "write a server's address here, as http(s)://host:port; a directory or s3://bucket/prefix belongs in "
+            "TIERING_LAKE, or for backups in TIERING_BACKUP_DIR or TIERING_BACKUP_BUCKET"
+        )
+    if scheme in _OTHER_CLOUDS or (urlsplit(text).hostname or "").endswith(".core.windows.net"):
+        raise ValueError(_OTHER_CLOUD_ADVICE)
     parse_endpoint(text)
     return text
+
+
+def parse_lake(text: str) -> str:
+    """Return the location that a value of TIERING_LAKE names: a directory's absolute path, or `bucket/prefix`.
+
+    Raises:
+        ValueError: The text is neither, or the path has a character that query engines would misread.
+    """
+    scheme, _, rest = text.partition("://")
+    if scheme == "s3" and rest:
+        return normalize_location(rest)
+    if scheme in _OTHER_CLOUDS:
+        raise ValueError(_OTHER_CLOUD_ADVICE)
+    path = PurePosixPath(unquote(rest) if scheme == "file" else text)
+    if path.root != "/" or not path.name or ".." in path.parts:
+        raise ValueError("write the absolute path of a directory, or s3://bucket/prefix")
+    if unsafe := _UNSAFE_IN_PATH.search(str(path)):
+        raise ValueError(f"query engines would misread the character {unsafe[0]!r}, so choose a path without it")
+    return str(path)
+
+
+def is_directory(location: str) -> bool:
+    """Return whether the location of a lake is a directory's path, rather than `bucket` or `bucket/prefix`."""
+    return location.startswith("/")
+
+
+def location_url(location: str) -> str:
+    """Return the URL of a directory or of `bucket/prefix`, which the URLs of its objects begin with."""
+    return f"file://{location}" if is_directory(location) else f"s3://{location}"
 
 
 def normalize_location(text: str) -> str:
@@ -123,7 +165,7 @@ def is_object_url(location: str) -> bool:
 
 
 def strip_scheme(url: str) -> str:
-    """Return `bucket/key` from an object's URL."""
+    """Return `bucket/key`, or the path of a file, from an object's URL."""
     return _URL_SCHEME.sub("", url)
 
 

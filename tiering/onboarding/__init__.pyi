@@ -6,6 +6,7 @@ from .buckets import used_buckets as used_buckets
 from .existing_policy import ExistingPolicy as ExistingPolicy
 from .init import inspect_databases as inspect_databases
 from .install import install_policy as install_policy
+from .lake_directory import initialize_lake as initialize_lake
 from .plan.time_columns import TimeColumn as TimeColumn
 from .stores.sampling import infer_time_field as infer_time_field
 from .uninstall import find_uninstall_obstacles as find_uninstall_obstacles

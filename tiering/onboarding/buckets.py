@@ -15,7 +15,7 @@ from tiering.lifecycle.schema import has_file_datasets
 from tiering.model.buckets import is_nested
 from tiering.query import hash_object
 from tiering.settings import Settings, load_recovery_settings
-from tiering.stores.objects.backups import open_backup_location, require_backup_capability
+from tiering.stores.objects.backups import is_same_location, open_backup_location, require_backup_capability
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
 from tiering.stores.opening import Stores
 from tiering.stores.owner.holders import WAIT_SECONDS, find_nested_installation
@@ -49,6 +49,9 @@ def used_buckets(settings: Settings, stores: Stores) -> dict[str, Bucket]:
         with suppress(errors.SettingsError):  # reported where the location is used
             if isinstance(location := open_backup_location(settings), Bucket):
                 buckets[VAULT] = location
+    if settings.backup_dir and is_same_location(stores.objects, open_backup_location(settings)):
+        cause = f"the lake {stores.lake_bucket} and the backup directory {settings.backup_dir} overlap"
+        raise errors.SettingsError("use", "TIERING_BACKUP_DIR", cause, "Keep the backups on another disk.")
     for (name, bucket), (other_name, other) in combinations(buckets.items(), 2):
         if bucket.endpoint.url == other.endpoint.url and is_nested(bucket.bucket, other.bucket):
             cause = f"the {name} {bucket.bucket} and the {other_name} {other.bucket} overlap"

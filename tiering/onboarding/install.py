@@ -24,6 +24,7 @@ from tiering.lifecycle.schema import (
 from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
 from tiering.onboarding.buckets import report_new_bucket, require_capable_buckets, survey_buckets, used_buckets
+from tiering.onboarding.lake_directory import prepare_first_lake, require_suitable_stores
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 
@@ -52,14 +53,16 @@ def install_policy(
     enables_lock: bool,
     allowed_publications: Sequence[str],
 ) -> list[InstalledDataset]:
-    """Create or update Tiering's metadata tables, the S3 buckets, and the tables of each dataset.
+    """Create or update Tiering's metadata tables, the buckets or the lake's directory, and the tables of each dataset.
 
     If `data_class` is given, only the datasets of that class are installed. The function is idempotent.
     """
     moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
+    require_suitable_stores(stores, datasets, enables_lock=enables_lock)
     require_sources(stores, datasets)
     all_buckets = used_buckets(settings, stores)
+    prepare_first_lake(stores, warn)
     survey = survey_buckets(all_buckets, warn)
     buckets = {} if survey.is_denied else all_buckets  # each step would repeat the warning
     if not stores.ownership.survey(buckets).refusal:  # only the owner may probe, and it does so before it claims

@@ -35,8 +35,10 @@ from .stores.duck import Connection as Connection
 from .stores.duck import connect_to_files as connect_to_files
 from .stores.duck import connect_to_lake as connect_to_lake
 from .stores.duck import hash_object as hash_object
+from .stores.duck import is_missing_file as is_missing_file
 from .stores.duck import map_errors as map_errors
 from .stores.duck import map_stream_errors as map_stream_errors
+from .stores.duck import reported_name as reported_name
 from .stores.streaming import stream_result as stream_result
 from .value_counts import StoredValue as StoredValue
 from .value_counts import count_values as count_values

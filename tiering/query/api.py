@@ -238,7 +238,7 @@ def _diagnose_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
     try:
         yield scans
     except errors.StoreUnavailable as exc:
-        for scan in scans if "404" in exc.cause else ():
+        for scan in scans if duck.is_missing_file(exc) else ():
             records = stores.ledger.units(scan.dataset.name, fingerprints=False)
             require_objects_exist(stores, [r for r in records if scan.overlaps(r.unit.begin, r.unit.end)])
         explain_failure(stores, scans, exc)

@@ -43,7 +43,7 @@ def explain_failure(stores: Stores, scans: Sequence[DatasetScan], error: errors.
         with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
             objects = list_live_objects(connection, scan.dataset.name)
         in_range = [file for file in objects if file.unit is None or scan.overlaps(file.unit.begin, file.unit.end)]
-        for file in [file for file in in_range if file.location in error.cause] or in_range:
+        for file in [file for file in in_range if duck.reported_name(file.location) in error.cause] or in_range:
             if _is_damaged(stores, file):
                 raise describe_damage("read", file) from error
 

@@ -298,7 +298,8 @@ class ColumnDefaults:
 
 
 def _file_condition(files: Sequence[str]) -> str:
-    return f'list_contains([{", ".join(map(quote_literal, files))}]::VARCHAR[], "lake file")'
+    names = [quote_literal(duck.reported_name(file)) for file in files]
+    return f'list_contains([{", ".join(names)}]::VARCHAR[], "lake file")'
 
 
 def exact_member(name: str) -> str:

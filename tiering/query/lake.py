@@ -85,7 +85,7 @@ def _are_files_readable(engine: duck.Connection, stores: Stores, files: Sequence
             statement = "SELECT sum(num_rows) FROM parquet_file_metadata($1)"
             (count,) = engine.execute(statement, [[file.location for file in files]]).fetchall()[0]
     except errors.TieringError as exc:
-        if isinstance(exc, errors.StoreUnavailable) and "404" not in exc.cause:
+        if isinstance(exc, errors.StoreUnavailable) and not duck.is_missing_file(exc):
             raise
         log.info("reading the parts of compacted files dataset=%s cause=%s", files[0].dataset, exc.cause)
         return False

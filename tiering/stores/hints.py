@@ -12,3 +12,8 @@ DAMAGED_DATA_HINT = (
 )
 FSCK_HINT = "To compare Tiering's records with the stored data, run `tiering fsck`."
 SERVER_DOWN_HINT = "Check that the server is running. For the embedded servers, run `tiering stack status`."
+
+MOVED_LAKE_HINT = (
+    "Correct TIERING_LAKE or TIERING_LAKE_BUCKET. If you have moved Tiering's data files to that location, run "
+    "`tiering reconcile`."
+)

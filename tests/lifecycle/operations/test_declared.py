@@ -56,7 +56,7 @@ UNDECLARED = {
         backups accept-loss, backups verify, stream postgresql, stream mongodb, wal-push, wal-fetch, drill, heartbeat,
         flow backup, flow backup_retention, flow log_gaps, flow dr_drill, flow test_restore, flow region_drill""",
     "changes only servers, settings or the cache": """up, down, systemd, deploy, demo, init, stack up, stack down,
-        stack stop, stack start, servers install, servers lock, secrets change, schedules export,
+        lake init, stack stop, stack start, servers install, servers lock, secrets change, schedules export,
         warm-cache, preload train,
         sessions rebalance, scale apply, monitor, alerts silence, alerts test, flow autoscale, flow warm_cache,
         flow train_preload, flow collect_reads, flow replication""",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from tiering.stores.ledger.objects import ObjectRecord
 
 lake_app = typer.Typer(
-    help="Let other query engines read the Iceberg tables on S3.\n\nSee docs/reference/reading-the-lake.md.",
+    help="Manage the lake, and let other query engines read it.\n\nSee docs/reference/reading-the-lake.md.",
     no_args_is_help=True,
 )
 objects_app = typer.Typer(no_args_is_help=True, help="List S3 objects, and restore them from S3 Deep Archive.")
@@ -39,6 +40,24 @@ _End = Annotated[
     str | None,
     typer.Option("--to", metavar="<time>", help="Include only the objects whose time range starts before this time."),
 ]
+
+
+@lake_app.command("init")
+def init(
+    directory: Annotated[Path, typer.Argument(help="The directory in TIERING_LAKE.")], as_json: Json = False
+) -> None:
+    """Mark a directory as a lake, to replace a lake that is lost.
+
+    Tiering refuses a directory without this mark, because its disk may not be mounted. For a new installation, `tiering
+    install` marks the directory. See docs/reference/object-stores.md#a-directory.
+
+    Examples:
+        tiering lake init /mnt/archive/lake
+    """
+    from tiering.onboarding import initialize_lake
+
+    document = {"lake": initialize_lake(directory)}
+    output.emit(document, as_json, output.record_table("", document))
 
 
 @lake_app.command("tables")

@@ -5,6 +5,7 @@ The package `tiering.erasure` writes and applies the records that this module re
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,8 @@ from tiering.lifecycle.plan.compliance import (
 )
 from tiering.stores.ledger.compliance import erasure_certificate, erasure_rows
 from tiering.stores.opening import Stores
+
+_DATA_FILE_KEY = re.compile(r"/(lake/[^/]+/(?:year=.+|joined/[^/]+))$")
 
 
 def read_registry(stores: Stores, *, is_synchronized: bool = False) -> ErasureRegistry:
@@ -93,5 +96,7 @@ def _list_rewrites(certificate: Mapping[str, Any]) -> dict[str, str | None]:
 
 
 def _object_key(location: str | None) -> str | None:
-    """Return the key in `s3://bucket/key`, whichever bucket it is. None and the empty string stay as they are."""
+    """Return the key in an object's URL, wherever the lake was. None and the empty string stay as they are."""
+    if data_file := _DATA_FILE_KEY.search(location or ""):
+        return data_file[1]
     return location and location.split("/", 3)[-1]

@@ -100,7 +100,7 @@ def locked_datasets(policies: Policies) -> list[str]:
 
 
 def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
-    """Create the buckets for the cold tier and for application files if they are missing. A failure is only logged.
+    """Create the buckets for the cold tier and for any datasets of files if they are missing. A failure is only logged.
 
     Both buckets are versioned, and the cold tier's has Object Lock if a dataset needs it. An existing bucket only gets
     Object Lock with `enables_lock`, because that cannot be undone. A failure to enable it is raised.
@@ -109,6 +109,8 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
     """
     locked_names = locked_datasets(stores.policies)
     for bucket, is_lake in ((stores.objects, True), (stores.files, False)):
+        if not (is_lake or has_file_datasets(stores.policies)):
+            continue
         try:
             exists, is_versioned, _ = bucket.describe_bucket()
             if not exists and (count := _count_units(stores, is_lake)):
@@ -121,7 +123,7 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
             elif not exists or not (is_lake or is_versioned):
                 # Elsewhere, versioning ends create-only writes (OSS, COS) or cannot be listed (Google).
                 is_standard = bucket.endpoint.create_only == IF_NONE_MATCH
-                versioned = is_standard or (not is_lake and has_file_datasets(stores.policies))
+                versioned = is_standard or not is_lake
                 bucket.ensure_bucket(versioned=versioned, lockable=is_lake and bool(locked_names))
             elif is_lake and locked_names and not enables_lock and not bucket.is_lockable():
                 text = "bucket %s has no Object Lock, which %s needs: run `tiering install --enable-object-lock`"

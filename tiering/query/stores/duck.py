@@ -23,8 +23,10 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.config.proxies import exempt_own_servers, own_host
+from tiering.model.buckets import is_directory
 from tiering.model.time_settings import TimeSettings
 from tiering.settings import read_ca_bundle
+from tiering.stores.hints import MOVED_LAKE_HINT
 from tiering.stores.ports import Bucket, S3Credentials
 
 Connection = duckdb.DuckDBPyConnection
@@ -121,13 +123,8 @@ def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: Bucket, fil
         NotReconciled: A file is not in the bucket.
     """
     if foreign_file := next((file for file in files if not file.startswith(objects.location(""))), None):
-        hint = (
-            "Correct TIERING_LAKE_BUCKET. If you have moved Tiering's data files to that bucket, run `tiering "
-            "reconcile`."
-        )
-        raise errors.NotReconciled(
-            "read", foreign_file, f"this data file is not in the configured bucket {objects.bucket}", hint
-        )
+        cause = f"this data file is not in the configured lake {objects.bucket}"
+        raise errors.NotReconciled("read", foreign_file, cause, MOVED_LAKE_HINT)
     connect_to_lake(connection, objects)
 
 
@@ -141,7 +138,12 @@ def connect_to_lake(
 
     Raises:
         SettingsError: Another extension is not installed for this version of DuckDB.
+        StoreUnavailable: The lake is a directory, and is not mounted.
     """
+    if is_directory(objects.bucket):
+        objects.require_bucket()
+        _load_extensions(connection, [name for name in extensions if name not in FILE_EXTENSIONS])
+        return
     with map_errors("open", "DuckDB"):
         if connection.execute("SELECT getvariable('has_lake')").fetchall()[0][0]:
             return
@@ -299,7 +301,18 @@ def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> d
     """
     with map_errors("read", "lake files"):
         contents = connection.execute("SELECT filename, content FROM read_blob($1)", [list(files)]).fetchall()
-    return {name: hashlib.sha256(content).hexdigest() for name, content in contents}
+    locations = {reported_name(location): location for location in files}
+    return {locations[name]: hashlib.sha256(content).hexdigest() for name, content in contents}
+
+
+def reported_name(location: str) -> str:
+    """Return the value that DuckDB's column `filename` has for the file at a URL."""
+    return location.removeprefix("file://")
+
+
+def is_missing_file(error: errors.TieringError) -> bool:
+    """Return whether an error from `map_errors` says that an S3 object or a file does not exist."""
+    return any(text in error.cause for text in ("404", "No files found", "No such file"))
 
 
 def hash_object(objects: Bucket, key: str) -> str:

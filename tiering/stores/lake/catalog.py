@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from pathlib import Path
 from typing import Any, Self
 
 from cachetools import LRUCache
@@ -36,7 +37,9 @@ from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from tiering.errors import AlreadyExists, NotFound, NotReconciled
-from tiering.model.buckets import strip_scheme
+from tiering.model.buckets import is_directory, strip_scheme
+from tiering.stores.hints import MOVED_LAKE_HINT
+from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import BeforeWrite, Bucket
 from tiering.stores.postgres.liveness import SILENCE_SETTINGS
@@ -284,7 +287,12 @@ class ObjectFiles(FileIO):
         path = strip_scheme(location)
         # After the lake has moved, the metadata names the old bucket until a reconciliation rebuilds the table.
         if not path.startswith(f"{bucket}/"):
+            if is_directory(bucket) or is_directory(path):
+                cause = f"this file is not in the configured lake {bucket}"
+                raise NotReconciled("read", location, cause, MOVED_LAKE_HINT)
             bucket = path.partition("/")[0]
+        if is_directory(bucket):
+            return LakeDirectory(Path(bucket), guard=self.guard)
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
         return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"], guard=self.guard)
 
@@ -299,13 +307,8 @@ class ObjectFiles(FileIO):
         """
         configured = self._open_bucket(self.properties["warehouse"])
         if not location.startswith(configured.location("iceberg/")):
-            hint = (
-                "Correct TIERING_LAKE_BUCKET. If you have moved Tiering's data files to that bucket, run "
-                "`tiering reconcile`."
-            )
-            raise NotReconciled(
-                "write", location, f"this location is not in the configured bucket {configured.bucket}", hint
-            )
+            cause = f"this location is not in the configured lake {configured.bucket}"
+            raise NotReconciled("write", location, cause, MOVED_LAKE_HINT)
         return _File(location, configured)
 
     def delete(self, location: str | InputFile | OutputFile) -> None:

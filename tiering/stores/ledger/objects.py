@@ -12,6 +12,7 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.model.buckets import location_url
 from tiering.stores.ports import RestoreState
 from tiering.stores.postgres.connection import execute, fetch, identifier
 
@@ -60,7 +61,7 @@ class ObjectRecord:
     @property
     def location(self) -> str:
         """The object's URL, in the form `s3://bucket/key`."""
-        return f"s3://{self.bucket}/{self.key}"
+        return f"{location_url(self.bucket)}/{self.key}"
 
 
 def list_objects(
@@ -138,10 +139,16 @@ def forget_objects(connection: Connection, bucket: str, keys: Iterable[str]) -> 
 
 
 def relocate_lake(connection: Connection, old: str, new: str) -> None:
-    """Replace the bucket `old` with the bucket `new` in every recorded location of a Parquet file."""
-    names = {"old": f"://{old}/lake/", "new": f"://{new}/lake/", "old_bucket": old, "new_bucket": new}
+    """Replace the bucket or directory `old` with `new` in every recorded location of a Parquet file."""
+    names = {
+        "old": f"{location_url(old)}/lake/",
+        "new": f"{location_url(new)}/lake/",
+        "old_bucket": old,
+        "new_bucket": new,
+    }
     statement = sql.SQL("UPDATE {0} SET {1} = replace({1}, %(old)s, %(new)s) WHERE strpos({1}, %(old)s) > 0")
     for table, column in _LOCATIONS:
         execute(connection, statement.format(identifier(table), sql.Identifier(column)), names)
-    execute(connection, "UPDATE tiering.joined SET parts = replace(parts::text, %(old)s, %(new)s)::text[]", names)
+    parts = "SELECT replace(part, %(old)s, %(new)s) FROM unnest(parts) WITH ORDINALITY AS p(part, n) ORDER BY n"
+    execute(connection, f"UPDATE tiering.joined SET parts = ARRAY({parts})", names)
     execute(connection, "UPDATE tiering.object SET bucket = %(new_bucket)s WHERE bucket = %(old_bucket)s", names)

@@ -6,11 +6,16 @@ from tiering.errors import SettingsError, Unsupported
 from tiering.model.buckets import REFERENCE, is_nested
 from tiering.settings import RecoverySettings, RegionSettings, Settings
 from tiering.stores.objects.client import TIMEOUT_SECONDS, is_aws
-from tiering.stores.objects.directory import BackupDirectory
+from tiering.stores.objects.directory import BackupDirectory, ObjectDirectory
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import Bucket
 
 BackupObjects = Bucket | BackupDirectory
+
+NO_LOCATION_HINT = (
+    "Set TIERING_BACKUP_DIR to a directory on another disk, and run `tiering backups init`. Or set "
+    "TIERING_BACKUP_BUCKET, with TIERING_BACKUP_S3_URL if the lake is not on that S3 server."
+)
 
 
 def open_backup_location(
@@ -22,7 +27,8 @@ def open_backup_location(
     the main server or for AWS itself.
 
     Raises:
-        SettingsError: A separate S3 server is configured for backups, but has no credentials.
+        SettingsError: A separate S3 server is configured for backups, but has no credentials. Or no location is set,
+            and TIERING_LAKE offers no default.
     """
     if settings.backup_dir:
         return BackupDirectory(settings.backup_dir)
@@ -42,6 +48,8 @@ def open_backup_location(
             "the main S3 server to another endpoint."
         )
         raise SettingsError("open the backup location", url, "no credentials are configured for this S3 endpoint", hint)
+    if not (url and settings.backup_bucket):
+        raise SettingsError("open", "the backup location", "no location for backups is set", NO_LOCATION_HINT)
     return S3Objects(url, settings.backup_bucket, *keys, region or "us-east-1", timeout_seconds, owner=owner)
 
 
@@ -67,7 +75,7 @@ def require_backup_capability(location: BackupObjects) -> None:
 
 def is_same_location(left: BackupObjects, right: BackupObjects) -> bool:
     """Return whether two locations are the same, or one contains the other."""
-    if isinstance(left, BackupDirectory) and isinstance(right, BackupDirectory):
+    if isinstance(left, ObjectDirectory) and isinstance(right, ObjectDirectory):
         roots = left.root.resolve(), right.root.resolve()
         return roots[0].is_relative_to(roots[1]) or roots[1].is_relative_to(roots[0])
     if isinstance(left, Bucket) and isinstance(right, Bucket):

@@ -32,6 +32,8 @@ TIMEOUT_SECONDS = 30
 TEMPORARY = ".tiering-temporary-"
 """The key prefix of temporary S3 objects. Ordinary listings omit them, so they are never backed up or replicated."""
 
+FILES_BUCKET_HINT = "Set TIERING_FILES_BUCKET, and TIERING_S3_URL unless TIERING_LAKE names a bucket on AWS."
+
 _client_lock = threading.Lock()
 
 
@@ -106,6 +108,8 @@ class S3Bucket:
     def _client(self) -> Any:
         from tiering.stores.objects.connection import make_client
 
+        if not self.bucket:
+            raise SettingsError("use", "the files bucket", "no S3 bucket is configured for files", FILES_BUCKET_HINT)
         endpoint = self.endpoint, self.access_key, self.secret_key, self.region
         attempts = 3 if self.timeout_seconds >= TIMEOUT_SECONDS else 1
         # `lru_cache` alone would let concurrent threads each create a client.

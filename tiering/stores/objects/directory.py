@@ -1,10 +1,11 @@
-"""Store backups in a mounted directory instead of on S3, as one plain file per object.
+"""Store objects in a mounted directory instead of on S3, as one plain file per object.
 
 A file is written and synced under a temporary name, and then hard-linked to its final name. Linking is atomic and fails
-if the name exists, even on NFS. A marker file distinguishes the backup directory from the empty mount point of a
+if the name exists, even on NFS. A marker file distinguishes the directory from the empty mount point of a
 missing disk.
 
-No hashes are stored next to the files, because the backup repository authenticates everything that it reads.
+No hashes are stored next to the files, because the backup repository authenticates everything that it reads, and the
+ledger has the hashes of the lake's files.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, BinaryIO, Self
+from typing import IO, BinaryIO, ClassVar, Self
 
 from typing_extensions import override
 
@@ -31,27 +32,36 @@ from tiering.stores.ports import BeforeWrite, ObjectStat, ObjectStore, ObjectVer
 MARKER = ".tiering-backups"
 INCOMING = ".tiering-incoming"
 
-_NOT_KEYS = frozenset((MARKER, INCOMING, "lost+found", ".snapshot", ".zfs"))
+NOT_KEYS = frozenset((INCOMING, "lost+found", ".snapshot", ".zfs", ".gitignore", ".DS_Store"))
+"""The names at the top of a directory that belong to Tiering or to other programs, and are not objects."""
+
 _CHUNK_BYTES = 1 << 20
 _LINK_ATTEMPTS = 5
 
 
 @dataclass(frozen=True)
-class BackupDirectory(ObjectStore):
-    """A local or mounted directory that stores backups through the same interface as an S3 bucket.
+class ObjectDirectory(ObjectStore):
+    """A local or mounted directory that stores objects through the same interface as an S3 bucket.
 
     New files and folders get the owner and group permissions of `root`, and no permissions for other users. Files that
     the superuser writes belong to the owner of `root`. Every method raises StoreUnavailable if the marker file
-    `.tiering-backups` is missing, so that an unmounted disk is never mistaken for an empty one.
+    is missing, so that an unmounted disk is never mistaken for an empty one.
+
+    Attributes:
+        marker: The name of the marker file.
+        purpose: What the directory is, for messages.
+        setting: The variable that names the directory, for hints.
     """
+
+    marker: ClassVar[str]
+    purpose: ClassVar[str]
+    setting: ClassVar[str]
 
     root: Path
     guard: BeforeWrite | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def initialize(self) -> None:
-        """Create the backup directory and the marker file that identifies it. The parent directory must already
-        exist.
-        """
+        """Create the directory and the marker file that identifies it. The parent directory must already exist."""
         with self._map_errors("initialize", "", is_marked=False):
             if not self.root.parent.is_dir():
                 hint = "Mount the disk, or correct the path."
@@ -59,9 +69,11 @@ class BackupDirectory(ObjectStore):
                     "initialize", str(self.root), f"the parent directory {self.root.parent} does not exist", hint
                 )
             self.root.mkdir(0o700, exist_ok=True)
-            with suppress(FileExistsError), self._create_file(self.root / MARKER) as marker:
-                marker.write(b"This directory holds backups of tiering. Do not delete this file.\n")
-            _fsync_directory(self.root)
+            with suppress(FileExistsError), self._create_file(self.root / self.marker) as marker:
+                marker.write(f"This directory is a {self.purpose} of Tiering. Do not delete this file.\n".encode())
+            fsync_folder(self.root)
+            with suppress(PermissionError):  # an administrator has created the directory in a parent that is unreadable
+                fsync_folder(self.root.parent)
 
     def require_bucket(self) -> None:
         """Raise StoreUnavailable if the directory is missing or unmounted, like `Bucket.require_bucket`."""
@@ -108,6 +120,8 @@ class BackupDirectory(ObjectStore):
                 self._link_into_place(incoming, target)
             finally:
                 incoming.unlink(missing_ok=True)
+            # If the disk was unmounted before the write began, the file is in the bare mount point.
+            self._require_marker("put")
 
     @override
     def open(self, key: str) -> BinaryIO:
@@ -147,7 +161,7 @@ class BackupDirectory(ObjectStore):
             path = self._path(key)
             self._before_write(is_deletion=True)
             with suppress(errors.NotFound), self._map_errors("delete", key):
-                path.unlink()
+                self._unlink(path)
             with suppress(OSError):  # not empty
                 for folder in path.parents[: key.count("/")]:
                     folder.rmdir()
@@ -184,13 +198,23 @@ class BackupDirectory(ObjectStore):
                         count += 1
         return count
 
+    def _unlink(self, path: Path) -> None:
+        path.unlink()
+
+    def _is_reserved(self, name: str) -> bool:
+        return name == self.marker or name in NOT_KEYS
+
+    def _missing_hint(self) -> str:
+        """Return what to do about a directory that is missing, or has no marker file."""
+        raise NotImplementedError
+
     def _before_write(self, *, is_deletion: bool) -> None:
         if self.guard:
             self.guard(is_deletion)
 
     def _path(self, key: str) -> Path:
         parts = key.split("/")
-        if parts[0] in _NOT_KEYS or "\0" in key or any(part in ("", ".", "..") for part in parts):
+        if self._is_reserved(parts[0]) or "\0" in key or any(part in ("", ".", "..") for part in parts):
             raise errors.PermanentError(
                 "locate",
                 repr(key),
@@ -209,7 +233,7 @@ class BackupDirectory(ObjectStore):
                 keys = [
                     folder + entry.name + ("/" if entry.is_dir() else "")
                     for entry in entries
-                    if folder or entry.name not in _NOT_KEYS
+                    if folder or not self._is_reserved(entry.name)
                 ]
         except (FileNotFoundError, NotADirectoryError):
             return
@@ -251,13 +275,16 @@ class BackupDirectory(ObjectStore):
                     self._make_folder(folder)
                 _create_hard_link(incoming, target)
                 break
+            except FileExistsError:
+                # The caller may take this for the success of an earlier attempt, which was killed before it synced.
+                _fsync_folders(folders)
+                raise
             except FileNotFoundError as exc:
                 if not attempts_left:
                     cause = "another process removed the target folder or the temporary file during the write"
                     raise errors.StoreUnavailable("put", str(target), cause, RETRY_HINT) from exc
         # Any folder up to the root may be new, and a power loss could drop its entry together with the object.
-        for folder in folders:
-            _fsync_directory(folder)
+        _fsync_folders(folders)
 
     def _make_folder(self, folder: Path) -> None:
         with suppress(FileExistsError):
@@ -273,22 +300,18 @@ class BackupDirectory(ObjectStore):
 
     def _require_marker(self, operation: str) -> None:
         try:
-            (self.root / MARKER).stat()
+            (self.root / self.marker).stat()
         except (FileNotFoundError, NotADirectoryError) as exc:
             cause = (
-                f"the directory has no file {MARKER}, which marks it as a backup location"
+                f"the directory has no file {self.marker}, which marks it as a {self.purpose}"
                 if self.root.is_dir()
                 else "there is no such directory"
             )
-            hint = (
-                "Mount the backup disk, or correct TIERING_BACKUP_DIR. To set up a new backup location, run `tiering "
-                "backups init`."
-            )
-            raise errors.StoreUnavailable(operation, str(self.root), cause, hint) from exc
+            raise errors.StoreUnavailable(operation, str(self.root), cause, self._missing_hint()) from exc
 
     @contextmanager
     def _map_errors(self, operation: str, key: str, *, is_marked: bool = True) -> Iterator[None]:
-        """Check that the backup directory's marker file exists, and convert OS errors to `tiering.errors`."""
+        """Check that the directory's marker file exists, and convert OS errors to `tiering.errors`."""
         try:
             if is_marked:
                 self._require_marker(operation)
@@ -299,25 +322,41 @@ class BackupDirectory(ObjectStore):
             raise errors.NotFound(
                 operation,
                 self.location(key),
-                "there is no such object in the backup directory",
-                "Check that TIERING_BACKUP_DIR points to the right directory.",
+                "there is no such object in the directory",
+                f"Check that {self.setting} points to the right directory.",
             ) from exc
         except OSError as exc:
-            raise _translate_error(exc, operation, self.location(key)) from exc
+            raise _translate_error(exc, operation, str(self.root / key), self.setting) from exc
 
 
-def _translate_error(exc: OSError, operation: str, subject: str) -> errors.TieringError:
+@dataclass(frozen=True)
+class BackupDirectory(ObjectDirectory):
+    """The directory in TIERING_BACKUP_DIR."""
+
+    marker = MARKER
+    purpose = "backup location"
+    setting = "TIERING_BACKUP_DIR"
+
+    @override
+    def _missing_hint(self) -> str:
+        return (
+            "Mount the backup disk, or correct TIERING_BACKUP_DIR. To set up a new backup location, run `tiering "
+            "backups init`."
+        )
+
+
+def _translate_error(exc: OSError, operation: str, subject: str, setting: str) -> errors.TieringError:
     cause = (exc.strerror or str(exc)).lower()
     if isinstance(exc, FileExistsError):
         return errors.AlreadyExists(
             operation, subject, "a file with this name already exists, and Tiering never overwrites a stored file"
         )
     if isinstance(exc, PermissionError):
-        hint = "Give this user access to TIERING_BACKUP_DIR, as its owner or through its group."
+        hint = f"Give this user access to {setting}, as its owner or through its group."
         return errors.AccessDenied(operation, subject, cause, hint)
     if exc.errno in (errno.ENOSPC, errno.EDQUOT):
         return errors.StoreFull(operation, subject, cause, "Free or add space on that disk, then run again.")
-    return errors.StoreUnavailable(operation, subject, cause, "Check the disk of TIERING_BACKUP_DIR and its mount.")
+    return errors.StoreUnavailable(operation, subject, cause, f"Check the disk of {setting} and its mount.")
 
 
 def _create_hard_link(source: Path, target: Path) -> None:
@@ -326,10 +365,7 @@ def _create_hard_link(source: Path, target: Path) -> None:
     except OSError as exc:
         if exc.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):
             raise
-        hint = (
-            "Use a file system that supports hard links, such as ext4, XFS, ZFS or NFS. To use S3 instead, set "
-            "TIERING_BACKUP_S3_URL."
-        )
+        hint = "Use a file system that supports hard links, such as ext4, XFS, ZFS or NFS, or use an S3 bucket."
         raise errors.Unsupported(
             "put",
             str(target),
@@ -338,7 +374,13 @@ def _create_hard_link(source: Path, target: Path) -> None:
         ) from exc
 
 
-def _fsync_directory(folder: Path) -> None:
+def _fsync_folders(folders: Iterable[Path]) -> None:
+    for folder in folders:
+        fsync_folder(folder)
+
+
+def fsync_folder(folder: Path) -> None:
+    """Make a folder's entries durable, if its file system can do so."""
     try:
         sync_directory(folder)
     except OSError as exc:

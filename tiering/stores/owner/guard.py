@@ -145,6 +145,12 @@ class Ownership:
             self._installation_id = claim.installation_id
         return self._installation_id
 
+    def has_had_lake(self) -> bool:
+        """Return whether this database has used any lake since Tiering was installed. No store is read."""
+        facts = ledger.read_facts(self.warm, self.hot)
+        # The first claim is drawn only after the lake has been read. Older releases have units, but no claim.
+        return not facts.claim.is_ended if facts.claim else ledger.has_cold_units(self.warm)
+
     def guard(self, name: str, *, needs_bucket: bool = False) -> WriteGuard:
         """Return the ownership check that the client of the named bucket or MongoDB database runs before each write.
 

@@ -25,6 +25,7 @@ from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.objects.backups import BackupObjects, open_backup_location
 from tiering.stores.objects.client import TEMPORARY, TIMEOUT_SECONDS
+from tiering.stores.objects.directory import ObjectDirectory
 from tiering.stores.objects.opening import open_unguarded_bucket
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, PREFIX, VAULT, WARM_MONGO, OwnerClaim, StoreFacts
@@ -79,10 +80,10 @@ class BucketClaims:
 
     @property
     def location(self) -> str:
-        """The bucket's address as `endpoint/bucket`, or the path of the backup directory."""
-        if isinstance(self.objects, Bucket):
-            return f"{self.objects.endpoint.url}/{self.objects.bucket}"
-        return str(self.objects.root)
+        """The bucket's address as `endpoint/bucket`, or the path of the directory."""
+        if isinstance(self.objects, ObjectDirectory):
+            return str(self.objects.root)
+        return f"{self.objects.endpoint.url}/{self.objects.bucket}"
 
     def read(self, *, is_needed: bool) -> StoreFacts:
         """Read the bucket's newest ownership record. Parsed records are cached. A missing bucket has no owner."""
@@ -180,7 +181,7 @@ def find_nested_installation(bucket: Bucket, installation_id: str) -> str | None
     Return None if there is none, or if this prefix already has an owner. Nothing outside the prefix is listed. The
     ownership records there are requested by name, which the server may deny.
     """
-    if any(bucket.list(PREFIX)):
+    if isinstance(bucket, ObjectDirectory) or any(bucket.list(PREFIX)):
         return None
     segments = bucket.bucket.split("/")
     outer_locations = ["/".join(segments[:length]) for length in range(1, len(segments))]
@@ -262,7 +263,7 @@ def open_claim_holders(
     """
     buckets = {LAKE: settings.lake_bucket, FILES: settings.files_bucket}
     holders: dict[str, ClaimHolder] = {
-        name: BucketClaims(name, open_unguarded_bucket(settings, bucket)) for name, bucket in buckets.items()
+        name: BucketClaims(name, open_unguarded_bucket(settings, bucket)) for name, bucket in buckets.items() if bucket
     }
     if settings.backup_key:
         # A misconfigured backup location cannot be written, so it needs no claim.

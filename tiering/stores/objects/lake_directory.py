@@ -1,0 +1,298 @@
+"""Store the lake in a local or mounted directory, behind the interface of an S3 bucket.
+
+The directory behaves like a bucket without versions, Object Lock or storage classes. A request for one of those is
+refused, never ignored. Its `bucket` is its absolute path, and the URL of an object is `file://` and the file's path,
+without percent-encoding, which is how DuckDB and PyIceberg read such a URL.
+
+Unlike a bucket, a directory is never known to be missing: its disk may not be mounted. So `ensure_bucket` does not
+create it, and only `initialize` does.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shlex
+import uuid
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import IO, NoReturn, Self
+
+from pydantic import SecretStr
+from typing_extensions import override
+
+from tiering import errors
+from tiering.model.buckets import S3Endpoint, location_url
+from tiering.stores.hints import DAMAGED_DATA_HINT, MOVED_LAKE_HINT
+from tiering.stores.objects.client import is_listed
+from tiering.stores.objects.directory import INCOMING, NOT_KEYS, ObjectDirectory, fsync_folder
+from tiering.stores.ports import (
+    Bucket,
+    ObjectStat,
+    ObjectStore,
+    ObjectVersion,
+    RestoreState,
+    RestoreStatus,
+    S3Credentials,
+)
+
+NEEDS_S3_HINT = "Remove that key from the policy file, or keep the lake on S3."
+
+_HASH_IN_KEY = re.compile(r"lake/.+-([0-9a-f]{16})\.parquet")
+_CLAIMS = "_owner"
+_CHUNK_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class LakeDirectory(ObjectDirectory):
+    """Implements the `Bucket` interface for the directory in TIERING_LAKE. `Bucket` documents the methods."""
+
+    marker = ".tiering-lake"
+    purpose = "lake"
+    setting = "TIERING_LAKE"
+
+    is_shared = False
+    owner = ""
+    endpoint_url = "file://"
+    endpoint = S3Endpoint(endpoint_url)
+    region = ""
+    access_key = SecretStr("")
+    secret_key = SecretStr("")
+
+    @override
+    def initialize(self) -> None:
+        """Create the directory, or accept an empty one or the copy of a lake. Its parent must exist.
+
+        Raises:
+            SettingsError: The directory has other files, which backups of the lake would include.
+        """
+        with self._map_errors("initialize", "", is_marked=False):
+            names = set(os.listdir(self.root)) if self.root.is_dir() else set()
+        if names - NOT_KEYS and names.isdisjoint((self.marker, _CLAIMS)):
+            hint = "Set TIERING_LAKE to a new or empty directory."
+            raise errors.SettingsError("use", str(self.root), "the directory has files that are not Tiering's", hint)
+        super().initialize()
+        # The directory is often inside a project, and the rows must not be committed with it.
+        ignore_file = self.root / ".gitignore"
+        with self._map_errors("initialize", ""), suppress(FileExistsError), self._create_file(ignore_file) as file:
+            file.write(b"*\n")
+
+    @override
+    def _missing_hint(self) -> str:
+        return (
+            "Mount the lake's disk. If the directory has moved, write its new path in TIERING_LAKE and run `tiering "
+            f"reconcile`. Only if the lake is new or lost, run `tiering lake init {shlex.quote(str(self.root))}`."
+        )
+
+    # Address
+
+    @property
+    def bucket(self) -> str:
+        """The directory's absolute path."""
+        return str(self.root)
+
+    @override
+    def location(self, key: str) -> str:
+        """Return an object's URL, `file:///path/key`."""
+        return f"{location_url(self.bucket)}/{key}"
+
+    def key(self, location: str) -> str:
+        """Return the key in an object's URL; NotFound if the URL is outside the directory."""
+        if not location.startswith(self.location("")):
+            cause = f"the object is not in the configured lake {self.root}"
+            raise errors.NotFound("locate", location, cause, MOVED_LAKE_HINT)
+        return location.removeprefix(self.location(""))
+
+    def with_name(self, bucket: str) -> Self:
+        """Return the lake in another directory."""
+        return type(self)(Path(bucket), guard=self.guard)
+
+    def with_timeout(self, seconds: int) -> Self:  # noqa: ARG002
+        """Return this directory. The options of its mount decide how long a request waits."""
+        return self
+
+    def credentials(self) -> S3Credentials:
+        """Return empty credentials."""
+        return S3Credentials("", "", None)
+
+    # Configuration and capabilities
+
+    def ensure_bucket(self, *, versioned: bool = False, lockable: bool = False) -> None:  # noqa: ARG002
+        """Raise StoreUnavailable unless the directory is there."""
+        self.require_bucket()
+
+    def describe_bucket(self) -> tuple[bool, bool, str]:
+        """Return that the lake exists, without versions or retention. Raise StoreUnavailable if it is not there."""
+        self.require_bucket()
+        return True, False, ""
+
+    def is_in_account(self) -> bool | None:
+        """Return True: a path cannot be a stranger's bucket."""
+        return True
+
+    def has_create_only(self) -> bool:
+        """Return True: a hard link never replaces a file."""
+        return True
+
+    def is_lockable(self) -> bool:
+        """Return False."""
+        return False
+
+    def enable_object_lock(self) -> None:
+        """Raise Unsupported."""
+        self._refuse("enable Object Lock on", "", "Object Lock", "Keep the lake on S3, or do without the lock.")
+
+    def default_retention(self) -> str:
+        """Return an empty string."""
+        return ""
+
+    def expiry_rules(self, prefixes: Sequence[str]) -> list[str]:  # noqa: ARG002
+        """Return no rules."""
+        return []
+
+    # Objects
+
+    @override
+    def put_new(
+        self,
+        key: str,
+        file: IO[bytes],
+        size: int,
+        sha256: str,
+        *,
+        locked_until: datetime | None = None,
+        storage_class: str | None = None,
+    ) -> None:
+        if storage_class not in (None, "STANDARD"):
+            self._refuse("put", key, "storage classes")
+        super().put_new(key, file, size, sha256, locked_until=locked_until)
+
+    @override
+    def fetch(self, key: str, file: IO[bytes], version_id: str = "") -> None:
+        """Copy an object to `file`. A Parquet file is verified against the hash in its name."""
+        digest = hashlib.sha256()
+        with self.open(key) as source:
+            while chunk := self._read(key, source):
+                digest.update(chunk)
+                file.write(chunk)
+        if (named := _HASH_IN_KEY.fullmatch(key)) and not digest.hexdigest().startswith(named[1]):
+            cause = f"the file's sha256 is {digest.hexdigest()}, but it began with {named[1]} when the file was written"
+            raise errors.CorruptCopy("fetch", self.location(key), cause, DAMAGED_DATA_HINT)
+
+    def _read(self, key: str, source: IO[bytes]) -> bytes:
+        with self._map_errors("read", key, is_marked=False):
+            return source.read(_CHUNK_BYTES)
+
+    def read_range(self, key: str, begin: int, end: int) -> bytes:
+        """Read the bytes from offset `begin` up to, but not including, `end`."""
+        with self.open(key) as file, self._map_errors("read", key):
+            file.seek(begin)
+            return file.read(end - begin)
+
+    def versions_of(self, key: str) -> Iterator[ObjectVersion]:
+        """Yield the only version of an object, if it exists."""
+        return (version for version in self.versions(key) if version.key == key)
+
+    @override
+    def _walk(self, folder: str, prefix: str, after: str) -> Iterator[ObjectStat]:
+        return (stat for stat in super()._walk(folder, prefix, after) if is_listed(stat.key, prefix))
+
+    @override
+    def _unlink(self, path: Path) -> None:
+        path.unlink()
+        # A power loss must not bring back a file whose rows were certified as erased.
+        fsync_folder(path.parent)
+
+    def delete_versions(self, versions: Iterable[tuple[str, str]]) -> None:
+        """Delete objects by key, since each has only one version."""
+        self.delete(key for key, _ in versions)
+
+    def lock(self, key: str, until: datetime) -> None:  # noqa: ARG002
+        """Raise Unsupported."""
+        self._refuse("lock", key, "Object Lock")
+
+    def delete_expired(self, key: str, etag: str, before: datetime) -> None:  # noqa: ARG002
+        """Raise Unsupported, because only datasets of files expire by version."""
+        self._refuse("expire", key, "versions")
+
+    # Storage classes
+
+    def change_class(self, key: str, storage_class: str, if_etag: str, *, keep_source: bool = False) -> ObjectStat:  # noqa: ARG002
+        """Raise Unsupported."""
+        self._refuse("change the storage class of", key, "storage classes")
+
+    def finish_change(self, key: str, if_etag: str = "") -> ObjectStat:  # noqa: ARG002
+        """Return the object's metadata. There is no old version to delete."""
+        return self.stat(key)
+
+    def request_restore(self, key: str, days: int, speed: str = "Bulk") -> RestoreStatus:  # noqa: ARG002
+        """Raise Unsupported."""
+        self._refuse("restore", key, "storage classes", "The file can be read without a restore.")
+
+    def restore_status(self, key: str) -> RestoreStatus:
+        """Return that no restore was requested; NotFound if there is no such object."""
+        self.open(key).close()
+        return RestoreStatus(RestoreState.NONE, None)
+
+    # Backups and copies
+
+    def read_attributes(self, key: str, version_id: str = "") -> dict[str, str]:  # noqa: ARG002
+        """Return no attributes; NotFound if there is no such object."""
+        self.open(key).close()
+        return {}
+
+    def put_restored(
+        self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None, *,  # noqa: ARG002
+        may_lock: bool, over: bool = False,  # noqa: ARG002
+    ) -> None:  # fmt: skip
+        """Write a new object without its attributes. `over` is refused, because the existing file would be lost."""
+        if over:
+            self._refuse("put over", key, "versions", "To replace a damaged file, run `tiering scrub`.")
+        self.put_new(key, file, size, sha256)
+
+    def put_intact(
+        self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None  # noqa: ARG002
+    ) -> None:  # fmt: skip
+        """Write an object's known-good bytes, atomically replacing a damaged file if there is one."""
+        try:
+            self.put_new(key, file, size, sha256)
+        except errors.AlreadyExists:
+            incoming = self.root / INCOMING / uuid.uuid4().hex
+            with self._map_errors("put", key):
+                try:
+                    # `put_new` has checked the content before it found the existing file.
+                    self._write(incoming, file)
+                    incoming.replace(self._path(key))
+                finally:
+                    incoming.unlink(missing_ok=True)
+                fsync_folder(self._path(key).parent)
+
+    def copy_to(self, target: Bucket, key: str, file: IO[bytes], *, over: bool = False) -> int:
+        """Copy an object to a bucket or another directory, using `file` as a buffer. Return the object's size."""
+        self.fetch(key, file)
+        size = file.tell()
+        file.seek(0)
+        digest = hashlib.sha256()
+        while chunk := file.read(_CHUNK_BYTES):
+            digest.update(chunk)
+        target.put_restored(key, file, size, digest.hexdigest(), None, may_lock=False, over=over)
+        return size
+
+    def copy_from(self, source: ObjectStore, key: str) -> int:
+        """Copy an object into this directory, and return its size."""
+        stat = source.stat(key)
+        with source.open(key) as file:
+            self.put_new(key, file, stat.size, stat.sha256)
+        return stat.size
+
+    def is_mirrored(self, key: str) -> bool:
+        """Return False, because a directory is never a mirror; NotFound if there is no such object."""
+        self.open(key).close()
+        return False
+
+    def _refuse(self, operation: str, key: str, feature: str, hint: str = NEEDS_S3_HINT) -> NoReturn:
+        raise errors.Unsupported(operation, self.location(key), f"a directory has no {feature}", hint)
