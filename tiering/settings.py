@@ -732,7 +732,7 @@ def read_region_backup_key(own: Settings, name: str) -> SecretStr | None:
     return region.backup_key
 
 
-def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
+def load_recovery_settings(env_file: Path | None = None, **defaults: str) -> RecoverySettings:
     """Read the settings that are needed to restore backups from the environment and `.env`.
 
     Raises:
@@ -743,7 +743,7 @@ def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
         "TIERING_BACKUP_DIR, or TIERING_BACKUP_BUCKET with TIERING_BACKUP_S3_* or TIERING_S3_*. See "
         "docs/reference/settings.md."
     )
-    return _load_model(RecoverySettings, env_file, hint)
+    return _load_model(RecoverySettings, env_file, hint, **defaults)
 
 
 def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
@@ -836,8 +836,11 @@ def read_policies(file: Path) -> str:
             "Set TIERING_POLICIES to the path of your policy file, or run from the project's directory. For an "
             f"example policy, see {find_policies()}."
         )
-        if file.name == OWN_POLICIES.name and isinstance(exc, FileNotFoundError):
-            hint = f"To draft a policy, run `tiering init TABLE --older-than 90d`. If you have one already: {hint}"
+        if file == OWN_POLICIES and isinstance(exc, FileNotFoundError):
+            hint = (
+                "To draft a policy, run `tiering init TABLE --older-than 90d`. If you have one, run the command in the "
+                "project's directory, or set TIERING_POLICIES to the file's path."
+            )
         error = PolicyError("read policies", str(file), exc.strerror or "unreadable", hint)
         raise error.with_summary("The policy file cannot be read.") from exc
     except SettingsError as exc:
@@ -967,7 +970,7 @@ def require_prefect_server() -> prefect_api.PrefectServer:
     return server
 
 
-def load_url(variable: str) -> SecretStr:
+def load_url(variable: str, env_file: Path | None = None) -> SecretStr:
     """Read a URL from the environment variable `variable`, or from `.env`.
 
     This keeps the URL's password off the command line, where other users could see it.
@@ -975,7 +978,7 @@ def load_url(variable: str) -> SecretStr:
     Raises:
         SettingsError: The variable is not set.
     """
-    url = os.environ.get(variable) or EnvFile(ENV_FILE).read(variable.upper(), "")
+    url = os.environ.get(variable) or EnvFile(env_file or ENV_FILE).read(variable.upper(), "")
     if not url:
         raise SettingsError(
             "read",
@@ -983,7 +986,7 @@ def load_url(variable: str) -> SecretStr:
             "this variable is not set in the environment",
             f"Run `export {variable}=…` with the server's URL, and try again.",
         )
-    return SecretStr(read_block(variable, url) if prefect_api.is_reference(url) else url)
+    return SecretStr(read_block(variable, url, env_file) if prefect_api.is_reference(url) else url)
 
 
 def _describe_invalid_setting(path: tuple[int | str, ...], kind: str, message: str) -> str:

@@ -17,13 +17,17 @@ def init(as_json: Json = False) -> None:
 
     The command creates the backup bucket, or writes a marker file to the directory TIERING_BACKUP_DIR. Other commands
     refuse to write backups to a directory that this command has not prepared, so backups cannot fill the mount point of
-    an unmounted disk. Existing backups are kept.
+    an unmounted disk. Existing backups are kept. If `.env` has no backup key yet, the command generates one.
 
     Examples:
         tiering backups init
     """
-    from tiering.onboarding import prepare_backup_location
+    from tiering.onboarding import create_missing_backup_key, prepare_backup_location
 
+    if create_missing_backup_key():
+        output.note(
+            "Saved a new TIERING_BACKUP_KEY in .env. Copy it to another machine: no backup can be restored without it."
+        )
     document = {"location": prepare_backup_location()}
     output.emit(document, as_json, output.record_table("ready for backups", document))
 

@@ -1,3 +1,4 @@
+from .backup_key import create_missing_backup_key as create_missing_backup_key
 from .buckets import EXPIRY_HINT as EXPIRY_HINT
 from .buckets import describe_expiry as describe_expiry
 from .buckets import prepare_backup_location as prepare_backup_location
