@@ -19,7 +19,7 @@ def test_tiering_alone_shows_a_dozen_commands(capsys):
     names = re.findall(r"^  ([a-z-]+)  ", text, re.MULTILINE)
     assert len(names) == 12
     assert set(names) <= set(COMMANDS)
-    assert names.index("up") < names.index("install") < names.index("plan") < names.index("run")
+    assert names[:3] == ["init", "run", "query"]
     assert "`tiering help`" in text
     assert {"untier", "restore"} <= set(names)
 
@@ -60,7 +60,7 @@ def parse(path, *words):
 def test_every_command_takes_its_subject_in_both_forms(path, subject, option):
     others = []
     for parameter in EVERY[path].params:
-        if parameter.required and parameter is not subject:
+        if (parameter.required or parameter.name == "transition") and parameter is not subject:
             others += parameter.opts[:1] if parameter.param_type_name == "option" else []
             others.append(VALUES.get(parameter.name, __file__))
     parsed = parse(path, *others, option, "redis")

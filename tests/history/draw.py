@@ -56,11 +56,20 @@ def draw_history(seed, length):
         before_incident = list(takewhile(lambda operation: not isinstance(operation, op.INCIDENTS), operations))
         operations.insert(len(before_incident), op.Drill(seed))
     operations = [*operations[: max(0, length - len(ENDING))], *ENDING]
+    operations = _draw_whole_runs(operations, seed)
     table = "" if draw.world == "regions" else ("", "/ordinary", "/partitioned")[seed % 3]
     views = "+views" if draw.world != "two-databases" and seed % 4 != 3 else ""
     when = "+when" if seed % 5 in (1, 2) else ""
     route = "+in-place" if draw.world + table == "one-database/ordinary" and seed // 12 % 2 == 0 else ""
     return History(draw.world + table + views + when + route, draw_flows(operations, seed))
+
+
+def _draw_whole_runs(operations, seed):
+    """Replace half of the compactions with a run of everything that is due, which ends with a compaction."""
+    dice = random.Random(f"run {seed}")
+    return [
+        op.RunAll(step.dataset) if isinstance(step, op.Compact) and dice.random() < 0.5 else step for step in operations
+    ]
 
 
 class _Draw:

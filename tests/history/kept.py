@@ -4,6 +4,25 @@
 from tests.history.operations import *
 
 KEPT = {
+    "runs without a kind, with a kill, late rows and a hold": History(
+        "one-database/ordinary",
+        (
+            Write(dataset="visits", day=-9, persons=(0, 1)),
+            Write(dataset="visits", day=-7, persons=(2,)),
+            Write(dataset="comments", day=-7, persons=(0, 3)),
+            Hold(dataset="visits", day=-7),
+            Kill(operation=RunAll(dataset="visits"), change=9),
+            RunAll(dataset="visits"),
+            RunAll(dataset="comments"),
+            Write(dataset="visits", day=-9, persons=(3,)),
+            RunAll(dataset="visits"),
+            Mirror(),
+            Wait(days=15),
+            RunAll(dataset="visits"),
+            RunAll(dataset="comments"),
+            Fsck(),
+        ),
+    ),
     # Without high-water marks, the query left out the documents that the restored ledger did not know to be cold.
     "the ledger is behind MongoDB": History(
         "two-databases",

@@ -70,6 +70,13 @@ class Move(Operation):
 
 
 @dataclass(frozen=True)
+class RunAll(Operation):
+    """`tiering run` without a kind: every move and expiry of a dataset that is due, the sweep and the compaction."""
+
+    dataset: str
+
+
+@dataclass(frozen=True)
 class Compact(Operation):
     dataset: str
 

@@ -90,7 +90,7 @@ class Simulator(ClientOperations):
     def step(self, operation):
         if self.model.journaled and not isinstance(operation, (op.Replay, *BEFORE_A_REPLAY)):
             self.step(op.Replay())
-        self.model.may_hold_back |= isinstance(operation, op.Move | op.Sweep) or self._was_killed
+        self.model.may_hold_back |= isinstance(operation, op.Move | op.Sweep | op.RunAll) or self._was_killed
         self._had_incident |= isinstance(operation, op.INCIDENTS)
         kind = type(operation).__name__.lower()
         try:
@@ -129,6 +129,20 @@ class Simulator(ClientOperations):
         if self.world.is_in_place and dataset == op.TABLE:
             count = max(self.counts["units: exported in place"], count_exports(self.world.site))
             self.counts["units: exported in place"] = count  # a restore may have lowered it
+        if dataset in self.model.conditional_datasets:
+            self._check_waiting_rows()
+
+    def runall(self, dataset):
+        held = self._held_values()
+        self.model.may_expire(dataset)
+        answer = self._command("run", "--dataset", dataset, "--yes", *self._at())
+        for receipt in answer.get("receipts", ()):
+            self.counts["units: run without a kind"] += 1
+            if receipt["transition"] == "expire" and receipt["state"] == "COMMITTED":
+                hot = {copy.key for copy in find_copies(self.world) if copy.tier == "hot"}
+                self.model.expired(dataset, day_of(receipt["unit"]["begin"]), hot)
+        destroyed = held - self._held_values()
+        require(not destroyed, "the run destroyed held rows", destroyed)
         if dataset in self.model.conditional_datasets:
             self._check_waiting_rows()
 

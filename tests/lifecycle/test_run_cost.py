@@ -44,7 +44,7 @@ def count_run(shop, proxy):
         result = run_due_moves(
             stores,
             stores.policies.datasets,
-            Transition.WARM_TO_COLD,
+            [Transition.WARM_TO_COLD],
             NOW,
             "test",
             fan_out=2,

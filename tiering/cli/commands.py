@@ -143,13 +143,13 @@ OLDER_NAMES = {
 COMMANDS = SHOWN_COMMANDS | {name: target for name, (_, target) in OLDER_NAMES.items()}
 FIRST_WEEK = {
     "init": "Draft a policy file for your own tables or collections.",
-    "up": "Start the servers, Prefect and the scheduled flows.",
-    "install": "Create the tables and S3 buckets that the policy file needs.",
-    "doctor": "Check the servers, and suggest fixes.",
-    "plan": "Show which rows are due to move.",
-    "run": "Move those rows now, without waiting for the schedule.",
-    "status": "Show what is running, and where your data is.",
+    "run": "Move the old rows now. The first run shows its plan, and asks you.",
     "query": "Run a SQL query over all rows, including moved rows.",
+    "plan": "Show which rows are due to move, and why others stay.",
+    "status": "Show what is running, and where your data is.",
+    "doctor": "Check the servers, and suggest fixes.",
+    "shrink": "Return the disk space of moved rows to the file system.",
+    "up": "Start Prefect, which runs the moves and backups on a schedule.",
     "untier": "Move old rows back into your own table.",
     "backup": "Take a backup now.",
     "restore": "Restore a backup as a separate copy beside production.",
@@ -171,7 +171,7 @@ _ADVICE = {
     (
         "move",
         "archive",
-    ): "To see which data is due to move, run `tiering plan`. To move it to S3, run `tiering run to-cold`.",
+    ): "To see which data is due to move, run `tiering plan`. To move it, run `tiering run`.",
     ("purge",): (
         "To see which rows are past their retention, run `tiering run expire --dry-run`. "
         "To learn how to delete other rows, run `tiering help delete`."
@@ -301,7 +301,7 @@ def _root(
     select a table or a data store (such as PostgreSQL), pass its name with --dataset or --store, or as an argument, as
     in `tiering plan orders`.
 
-    Settings come from TIERING_* environment variables and from the file `.env`, which `tiering up` writes. When a
+    Settings come from TIERING_* environment variables and from the file `.env` in the current directory. When a
     message refers to a page of the manual, read it with `tiering docs PATH`.
 
     The exit code is 0 for success, 1 for a failure, 2 for invalid arguments or settings, 3 if a check found

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering import errors
-from tiering.cli import output
+from tiering.cli import output, project
 from tiering.cli.common import Json
 from tiering.model.text import one_line, plural
 
@@ -76,6 +76,7 @@ def up(
     from tiering.backup import warn_about_backup_location
     from tiering.regions import start_stack
 
+    project.settle_policy_file(directory, env)
     with show_progress(REDUNDANT_REPORTS) as report:
         stack = start_stack(directory, env, regions, report)
     _show_servers(stack, as_json)

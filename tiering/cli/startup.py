@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output
+from tiering.cli import output, project
 from tiering.cli.common import Json
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory, describe_servers, show_progress
 from tiering.launch import PROJECT, command_of, prefer_our_packages
@@ -73,6 +73,7 @@ def up(
         from deployments.runtime import supervisor
 
         supervisor.claim_stack(directory)
+    project.settle_policy_file(directory)
     with show_progress() as report:
         timings = startup.start_platform(directory, report)
         problems = startup.wait_for_services(directory, report)
@@ -177,11 +178,14 @@ def status(
     from tiering.embedded import open_expected_stack
 
     document, servers = describe_servers(open_expected_stack(directory), with_prefect=True)
+    if not check and not directory.exists() and project.has_variable("TIERING_LAKE"):
+        document["servers"] = []  # the user's own database and a lake need no embedded server
     down = [row["server"] for row in document["servers"] if not row["up"]]
     if as_json and not check:
         maps = read_maps()
         document |= {"datasets": None if maps is None else [to_document(data_map) for data_map in maps]}
-    output.emit(document, as_json, servers)  # before the map, which a store that is down delays
+    # Before the map, which a store that is down delays.
+    output.emit(document, as_json, *([servers] if document["servers"] else []))
     if down:
         regions = " and `tiering stack up --regions 2`" if any("/" in name for name in down) else ""
         output.note(
@@ -239,6 +243,7 @@ def deploy(
     if pool is not None and (not pool.strip() or re.search(r"[/%&><]|^prefect", pool, re.IGNORECASE)):
         hint = "Prefect refuses empty names, the characters / % & > <, and names that start with `prefect`."
         raise errors.BadArgument("deploy to", f"the work pool {pool!r}", "the name is invalid", hint)
+    project.settle_policy_file()
     with closing(require_prefect_server()) as server:
         version = server.check()
         sys.path.append(os.getcwd())  # prefect.yaml may name flows of the user's

@@ -12,6 +12,9 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
+from tiering.cli.lifecycle.transitions import ACCEPTED_TRANSITIONS
+from tiering.errors import TieringError
+
 OPTIONS = ("--dataset", "--store")
 _OPTION_OF_ARGUMENT = {"dataset": "--dataset", "subject": "--dataset", "table": "--dataset", "store": "--store"}
 
@@ -55,7 +58,12 @@ class SubjectCommand(TyperCommand):
         unused_options = self._value_options.intersection(OPTIONS).difference(option[0] for option in options)
         # After `load FILE…` or `verify [ID]`, a bare name could be either.
         has_fixed_arguments = all(argument.required and argument.nargs == 1 for argument in self._arguments)
-        if len(unused_options) == 1 and has_fixed_arguments and len(arguments) == len(self._arguments) + 1:
+        argument_count = len(self._arguments)
+        if self.name == "run":  # its only argument is optional, but is one of a few words
+            has_fixed_arguments = True
+            if len(arguments) == 1 and arguments[0] not in ACCEPTED_TRANSITIONS and _is_dataset(arguments[0]):
+                argument_count = 0
+        if len(unused_options) == 1 and has_fixed_arguments and len(arguments) == argument_count + 1:
             option_words += [*unused_options, arguments.pop()]
         return [*option_words, "--", *arguments] if arguments else option_words
 
@@ -75,6 +83,16 @@ class SubjectCommand(TyperCommand):
             else:
                 arguments.append(word)
         return options, arguments
+
+
+def _is_dataset(name: str) -> bool:
+    from tiering.cli.project import find_policy_file
+    from tiering.context import load_policies
+
+    try:
+        return load_policies(find_policy_file()).dataset(name) is not None
+    except TieringError:
+        return False
 
 
 def accept_both_forms(app: typer.Typer) -> None:

@@ -52,6 +52,8 @@ from .runs.due_moves import DueMovesResult as DueMovesResult
 from .runs.due_moves import list_expiring_units as list_expiring_units
 from .runs.due_moves import preview_due_moves as preview_due_moves
 from .runs.due_moves import run_due_moves as run_due_moves
+from .runs.due_work import DueWorkResult as DueWorkResult
+from .runs.due_work import run_due_work as run_due_work
 from .runs.in_place import begin_groups as begin_groups
 from .runs.in_place import prepare_dataset as prepare_dataset
 from .runs.in_place import take_receipts as take_receipts

@@ -37,7 +37,7 @@ from tiering.model.scaling import Scaled
 from tiering.model.scrub import BUDGET_GIB
 from tiering.policy import backups, gateway, recovery, schedules, trading_names
 from tiering.policy.classes import deployment_name
-from tiering.policy.kinds import rules_of
+from tiering.policy.kinds import applies_to, rules_of
 from tiering.policy.parameters import is_updatable
 from tiering.policy.reader import PolicyKey, read_sections, suggest_name
 from tiering.policy.scaling import parse_scaling
@@ -255,10 +255,8 @@ def _required_servers(datasets: Sequence[Dataset]) -> frozenset[str]:
 def _move_deployments(data_class: str, datasets: Sequence[Dataset]) -> Iterator[Deployment]:
     """Yield a data class's Prefect deployments for moving, compressing and expiring data, if its datasets need them."""
     name = deployment_name(data_class)
-    for flow, (age, _, description) in _TRANSITIONS.items():
-        due_datasets = [
-            dataset for dataset in datasets if getattr(dataset.policy, age) and flow in rules_of(dataset).flows
-        ]
+    for flow, (_, _, description) in _TRANSITIONS.items():
+        due_datasets = [dataset for dataset in datasets if applies_to(flow, dataset)]
         if due_datasets:
             default = _default_cron(flow, data_class, due_datasets), f"{_to_kebab_case(flow)}-{name}"
             warning_tags = (_DELETES_TAG,) if flow == "expire" else ()
@@ -298,7 +296,7 @@ def _span_hours(span: Span) -> int:
 
 def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str]) -> Iterator[Deployment]:
     """Yield the Prefect deployments that are not tied to one data class, such as cleanup, archiving and compaction."""
-    if archived_datasets := [dataset for dataset in datasets if dataset.storage]:
+    if archived_datasets := [dataset for dataset in datasets if applies_to("archive", dataset)]:
         text = "Moves old S3 objects to the cheaper storage class that the policy file sets for their age."
         times = _cron_schedule("0 19 * * *", "archive-all-daily")
         yield Deployment(
@@ -341,8 +339,7 @@ def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str
         options = {"max_rows": None, "dry_run": True, "at": None}
         options |= dict.fromkeys(("fire", "suppress", "skipped_rows"))
         yield Deployment("update.update", "on-demand", text, ("lifecycle", "update"), {**statement, **options})
-    exportable = [dataset for dataset in datasets if "warm_to_cold" in rules_of(dataset).flows]
-    if lake_datasets := [dataset for dataset in exportable if dataset.policy.warm_to_cold]:
+    if lake_datasets := [dataset for dataset in datasets if applies_to("compact", dataset)]:
         text = "Combines small Parquet files on S3, so that Iceberg readers have fewer files to open."
         times = _cron_schedule("0 22 * * 6", "compact-all-weekly")
         needs = _required_servers(lake_datasets)

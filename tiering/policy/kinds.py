@@ -9,6 +9,13 @@ from tiering.model.backup import StoreName
 from tiering.model.kinds import select_by_kind
 from tiering.policy.usage import MONGODB
 
+_AGE_OF_FLOW = {
+    "hot_to_warm": "hot_to_warm",
+    "compress": "compression",
+    "warm_to_cold": "warm_to_cold",
+    "expire": "retention",
+}
+
 
 class DatasetRules:
     """Which Prefect flows, servers and backups apply to one kind of dataset: tables, documents or files.
@@ -65,6 +72,15 @@ def rules_of(dataset: Dataset) -> DatasetRules:
     files.
     """
     return select_by_kind(dataset, table=_TableRules(), documents=_DocumentRules(), files=_FileRules())
+
+
+def applies_to(flow: str, dataset: Dataset) -> bool:
+    """Return whether a lifecycle flow, such as `warm_to_cold` or `compact`, can have work for a dataset."""
+    if flow == "archive":
+        return bool(dataset.storage)
+    if flow == "compact":
+        return applies_to("warm_to_cold", dataset)
+    return flow in rules_of(dataset).flows and bool(getattr(dataset.policy, _AGE_OF_FLOW[flow]))
 
 
 def row_datasets(policies: Policies) -> list[Dataset]:

@@ -16,9 +16,9 @@ from tiering.stores.advisory_locks import LAKE_CATALOG_KEY, LEASE_SPACE, Lock
 BEGUN_BY = {
     Operation.MOVE: "run, seed, flow hot_to_warm, flow compress, flow warm_to_cold, flow archive",
     Operation.EXPIRE: "run, flow expire",
-    Operation.COMPACT: "compact, flow compact",
+    Operation.COMPACT: "run, compact, flow compact",
     Operation.SCRUB: "scrub, flow scrub",
-    Operation.SWEEP: "sweep, flow sweep",
+    Operation.SWEEP: "run, sweep, flow sweep",
     Operation.SHRINK: "shrink",
     Operation.DELETE: "delete, seed, adopt rederive",
     Operation.CONVERT: "convert",

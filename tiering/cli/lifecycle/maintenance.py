@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output
+from tiering.cli import output, project
 from tiering.cli.common import At, DataClassOption, Json, Yes, actor, confirm_future, parse_time_option
 from tiering.context import lint_policies, load_policies, open_current_stores
 from tiering.model import Form, TimeFormat
@@ -79,6 +79,7 @@ def install(
     from tiering.stores.ledger.sql_settings import choose_sql_settings
 
     now = parse_time_option(at)
+    project.settle_policy_file()
     with open_current_stores() as stores:
         installed = install_policy(
             load_settings(),
@@ -225,11 +226,11 @@ def policies_lint(
         tiering policies lint orders.yaml
     """
     from tiering.policy.lint import LintSeverity
-    from tiering.settings import configured_policies, find_policies
+    from tiering.settings import find_policies
 
     if file == DEFAULT_POLICIES:
         source = context.get_parameter_source("file")
-        file = configured_policies() if source and source.name == "DEFAULT" else find_policies()
+        file = project.find_policy_file() if source and source.name == "DEFAULT" else find_policies()
     policies = load_policies(file)
     linters = []
     if any(dataset.suite_file for dataset in policies.datasets):

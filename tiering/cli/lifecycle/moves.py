@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple
 from datetime import datetime
 from functools import partial
@@ -13,9 +14,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output
-from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, parse_time_option, parse_unit
-from tiering.cli.lifecycle import tenants
+from tiering import errors
+from tiering.cli import output, project
+from tiering.cli.common import At, Json, OneDataset, actor, confirm_future, parse_time_option, parse_unit
+from tiering.cli.lifecycle import due_work, tenants
 from tiering.cli.lifecycle.transitions import (
     ACCEPTED_TRANSITIONS,
     HOT_TO_COLD,
@@ -23,10 +25,8 @@ from tiering.cli.lifecycle.transitions import (
     planned_name,
     shown_name,
 )
-from tiering.cli.reconcile import reconcile_if_routine
 from tiering.context import choose_datasets, open_current_stores, select_families
 from tiering.model import State, Transition
-from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.text import format_bytes, format_time
 
 if TYPE_CHECKING:
@@ -51,8 +51,22 @@ def _parse_transition(name: str) -> TransitionName:
     return TransitionName(name)
 
 
+def _parse_time_limit(text: str | None) -> Callable[[], bool] | None:
+    """Return a function that says whether the time of --max-time has passed, or None without that option."""
+    from tiering.policy.reader import PolicyKey
+
+    if text is None:
+        return None
+    try:
+        seconds = PolicyKey("").read_duration(text).total_seconds()
+    except errors.PolicyError:
+        raise typer.BadParameter("write a duration such as 45s, 30min or 2h", param_hint="--max-time") from None
+    deadline = time.monotonic() + seconds
+    return lambda: time.monotonic() >= deadline
+
+
 _TRANSITION = typer.Argument(
-    help="The kind of move to run, as `tiering plan` shows it.",
+    help="Run only this kind of move, as `tiering plan` shows it.",
     metavar="|".join(SHOWN_TRANSITIONS),
     parser=_parse_transition,
     autocompletion=lambda: list(SHOWN_TRANSITIONS),
@@ -60,41 +74,54 @@ _TRANSITION = typer.Argument(
 
 
 def run(
-    transition: Annotated[TransitionName, _TRANSITION],
+    transition: Annotated[TransitionName | None, _TRANSITION] = None,
     dataset: OneDataset = None,
     at: At = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Show what would be moved, without changing anything.")
     ] = False,
-    yes: Yes = False,
+    max_time: Annotated[
+        str | None,
+        typer.Option(
+            "--max-time",
+            metavar="<duration>",
+            help="Start no new work after this time, such as 30min or 2h. Work that has begun is finished.",
+        ),
+    ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Do not ask for confirmation, on the first run or if --at is in the future.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
-    """Move or expire the data that is due, without using Prefect.
+    """Move old rows now, and do all other work that is due.
 
-    `to-cold` moves old rows to Parquet files on S3. `to-cold` takes rows from Tiering's tables of older rows (the warm
-    tier), or from your own table if the policy has no warm tier.
+    The command moves old and late rows, deletes the rows that are past their retention, deletes the copies that are no
+    longer needed for undo, and combines small files. It does not need Prefect, and installs whatever is missing. The
+    first time, it shows its plan and asks you. If no store is set, it offers to keep the moved rows in the directory
+    `lake`.
 
-    `hot-to-warm` moves old rows from your table to separate database tables (the warm tier), and includes the work of
-    `merge`. `merge` moves rows that were inserted after their time range had been moved. `compress` compresses the
-    database tables to which old rows were moved (the warm tier).
-
-    `storage-class` moves old S3 objects to a cheaper storage class.
-
-    `expire` deletes the data that is older than its retention period. On a terminal, `expire` asks for confirmation if
-    --at is in the future.
+    To do only one kind of work, name it. `to-cold` moves old rows to Parquet files in the lake. `hot-to-warm` moves old
+    rows to separate database tables (the warm tier), and `compress` compresses those tables. `merge` moves rows that
+    were inserted after their time range had been moved. `storage-class` moves old S3 objects to a cheaper storage
+    class. `expire` deletes the data that is older than its retention period.
 
     You can safely run this command while scheduled flows are running, and again after a crash. The exit code is 3 if
     data failed a check and was quarantined.
 
     Examples:
-        tiering run to-cold
-        tiering run hot-to-warm --dataset orders
+        tiering run
+        tiering run --max-time 2h --yes
+        tiering run to-cold --dataset orders
         tiering run expire --dry-run
     """
-    from tiering.lifecycle import run_due_moves
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
+    is_time_up = _parse_time_limit(max_time)
+    project.settle_policy_file()
+    if transition is None:
+        due_work.run_all(dataset, now if at else None, is_time_up, dry_run=dry_run, yes=yes, as_json=as_json)
+        return
     kind = ACCEPTED_TRANSITIONS[transition]
     settings = load_settings()
     with open_current_stores() as stores:
@@ -106,19 +133,8 @@ def run(
             _show_dry_run(stores, targets, kind, now, as_json)
             return
         if kind is Transition.EXPIRE:
-            confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
-        expire_tenants = partial(tenants.run_expiry, stores, now)
-        result = run_due_moves(
-            stores,
-            targets,
-            kind,
-            now,
-            actor(),
-            settings.fan_out,
-            output.progress,
-            expire_tenants,
-            reconcile_if_routine,
-        )
+            confirm_future(now, yes, "Expire", lambda: due_work.expiring_table(stores, targets, now))
+        result = due_work.run_moves(stores, targets, [kind], now, settings.fan_out, is_time_up)
     _show_run(kind, now, result, as_json)
 
 
@@ -152,7 +168,6 @@ def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_
     """Print the result of `tiering run`, and exit with a nonzero code if a move failed or data was quarantined."""
     report = result.report
     receipts = result.receipts
-    output.notes([*result.conflict_warnings, *report.leased.values()])
     headers = ["unit", "state", "rows", "size", "new size", "seconds"]
     last_receipts = {receipt.unit: receipt for receipt in receipts}
     rows = [
@@ -166,18 +181,13 @@ def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_
         "warnings": result.expiry_warnings,
         "waiting": report.waits,
         "space": result.usages,
+        "out_of_time": bool(report.out_of_time),
     }
     table = output.Table(f"{shown_name(transition)} moves at {format_time(now)}", headers, rows, ["seconds", "size"])
     tenants.emit_with_expiries(document, report.tenant_expiries, as_json, table, *_space_tables(result.usages))
-    output.notes(f"{text}." for text in report.describe_waits())
-    for warning in result.expiry_warnings:
-        output.note(f"WARNING: {warning}")
-    for receipt in receipts:
-        if CONFLICTS_COMMAND in receipt.problem or f"`tiering release {receipt.unit.name}`" in receipt.problem:
-            output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}")
-        elif receipt.problem:
-            hint = f"HINT: Fix the cause, and then run `tiering release {receipt.unit.name}`."
-            output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
+    due_work.show_warnings([result])
+    if report.out_of_time:
+        output.note(due_work.OUT_OF_TIME)
     output.exit_on_problems(dict.fromkeys(result.problems))  # a missing server is the same error for each dataset
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
         raise typer.Exit(output.DIFFERENCES)
@@ -188,16 +198,6 @@ def _space_tables(usages: Mapping[str, SpaceUsage | None]) -> list[output.Table]
     rows = [(name, *map(format_bytes, row)) for name, row in sizes.items() if any(row)]
     title = "disk space (`tiering sweep` deletes the old copies in the trash; `tiering shrink` frees reusable space)"
     return [output.Table(title, ["dataset", "trash", "reusable", "returned"], rows)] if rows else []
-
-
-def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
-    from tiering.lifecycle import list_expiring_units
-
-    units = list_expiring_units(stores, datasets, now)
-    rows = [(name, count, None if size is None else format_bytes(size)) for name, count, size in units]
-    for expiry in tenants.preview_expiries(stores, datasets, now):
-        rows += [(f"{unit}, by tenant", row_count, None) for unit, row_count in expiry.rows.items()]
-    return output.Table("would expire", ["unit", "rows", "size"], rows)
 
 
 def release(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering import errors
-from tiering.cli import output
+from tiering.cli import output, project
 from tiering.cli.common import (
     ApplyAt,
     DataClassOption,
@@ -23,7 +23,7 @@ from tiering.cli.common import (
     parse_time_option,
     parse_unit,
 )
-from tiering.cli.lifecycle import tenants
+from tiering.cli.lifecycle import due_work, first_run, tenants
 from tiering.cli.lifecycle.transitions import planned_name, shown_name
 from tiering.cli.table import format_value
 from tiering.context import choose_datasets, open_current_stores, select_datasets
@@ -59,8 +59,7 @@ def plan(
     """Show the data that is due to move, with time and cost estimates.
 
     The output estimates the disk space for the moves, says why any data is not due to move, and counts the rows that
-    are past their retention period. Nothing is changed unless you pass --apply. To start the moves, pass a name from
-    the column "transition" to `tiering run`.
+    are past their retention period. Nothing is changed unless you pass --apply. `tiering run` starts the moves.
 
     You can save a plan with --out, and later run exactly those moves with --apply. A saved plan is refused if anything
     has changed since it was saved. Applying a plan a second time has no effect.
@@ -76,6 +75,11 @@ def plan(
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
+    project.settle_policy_file()
+    if project.has_variable(project.HOT_URL) and not (first_run.has_store() or out_file or apply_file or data_class):
+        # Before the first run, there is no ledger to make a detailed plan from.
+        due_work.run_all(dataset, now, None, dry_run=True, yes=False, as_json=as_json)
+        return
     if apply_file:
         if dataset or data_class or out_file:
             raise typer.BadParameter("cannot be combined with --dataset, --class or --out", param_hint="--apply")

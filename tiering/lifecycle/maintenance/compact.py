@@ -11,7 +11,7 @@ releases that have statistics for a UUID column or an oversized row group.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
@@ -84,8 +84,11 @@ def compact_dataset(
     dry_run: bool = False,
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
+    is_time_up: Callable[[], bool] = lambda: False,
 ) -> list[CompactionResult]:
     """Combine a dataset's small Parquet files into larger ones, and record missing min/max key values. Safe to repeat.
+
+    No further group of files is started once `is_time_up`.
 
     Raises:
         FingerprintMismatch, CorruptCopy: A file differs from what was recorded. Its group of files was left unchanged.
@@ -103,7 +106,9 @@ def compact_dataset(
             return [_describe_group(dataset, group) for group in groups]
         columns = kind_of(dataset).record_stored_columns(stores, dataset, actor)
         by_location = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
-        return [_compact_group(stores, dataset, group, by_location, columns, actor) for group in groups]
+        return [
+            _compact_group(stores, dataset, group, by_location, columns, actor) for group in groups if not is_time_up()
+        ]
 
 
 def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes: int) -> tuple[CompactionGroup, ...]:

@@ -56,6 +56,7 @@ from .placement import describe_shift as describe_shift
 from .placement import hot_until as hot_until
 from .rehydrate import RequestedUnit as RequestedUnit
 from .run_report import RunReport as RunReport
+from .run_report import is_finished as is_finished
 from .space import CopyProfile as CopyProfile
 from .space import RowSizes as RowSizes
 from .space import estimate_rows as estimate_rows

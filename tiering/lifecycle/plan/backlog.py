@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from tiering.model import Move, Transition
 
 PASS_UNITS_MAX = 1000
+SHORT_PASS_UNITS = 16
+SHORT_PASS_BYTES = 128 << 20
+"""The size of a pass in a run with a time limit. It takes seconds, unless a single time range is larger."""
 
 _UNCOUNTED = (Transition.MERGE, Transition.EXPIRE)
 """The kinds of move that do not count against a run's size limit.
@@ -25,6 +28,10 @@ class PassBudget:
 
     size_bytes: int | None
     unit_count: int = PASS_UNITS_MAX
+
+    def shortened(self) -> PassBudget:
+        """Return the budget for a run with a time limit, which can only stop between two passes."""
+        return PassBudget(min(self.size_bytes or SHORT_PASS_BYTES, SHORT_PASS_BYTES), SHORT_PASS_UNITS)
 
     def after(self, move: Move) -> PassBudget:
         """Return the budget that remains after a move."""

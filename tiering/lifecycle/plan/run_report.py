@@ -39,6 +39,7 @@ class RunReport:
         found_quarantined: The time ranges that were already quarantined when the run planned them.
         waits: The moves that were postponed for lack of disk or WAL space.
         backlog: The number of due moves that were left to the next run, because this run reached its size limit.
+        out_of_time: The datasets whose work was not started or not finished, because the run reached its time limit.
     """
 
     is_dry_run: bool = False
@@ -52,6 +53,7 @@ class RunReport:
     waits: list[BudgetWait] = field(default_factory=list)
     backlog: int = 0
     tenant_expiries: list[TenantExpiry] = field(default_factory=list)
+    out_of_time: list[str] = field(default_factory=list)
 
     def add_plan(self, plan: Plan) -> None:
         """Add a plan's moves and its blocked time ranges to the report. A later plan can unblock a range."""

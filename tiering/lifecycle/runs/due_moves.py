@@ -52,19 +52,20 @@ class DueMovesResult:
 def run_due_moves(
     stores: Stores,
     datasets: Sequence[Dataset],
-    transition: Transition,
+    transitions: Sequence[Transition],
     now: datetime,
     owner: str,
     fan_out: int,
     progress_bar: Callable[[str, int], AbstractContextManager[Callable[[int], None]]],
     expire_tenants: Callable[[str], TenantExpiry],
     reconcile: Reconcile,
+    is_time_up: Callable[[], bool] | None = None,
 ) -> DueMovesResult:
-    """Run all due moves of one kind, such as hot to warm. `datasets` must include all their parent and child datasets.
+    """Run all due moves of these kinds. `datasets` must include all their parent and child datasets.
 
-    A merge also runs the expensive searches for new rows and conflicts that scheduled runs usually skip.
+    A run of merges alone also does the expensive searches for new rows and conflicts that scheduled runs usually skip.
     """
-    is_merge = transition is Transition.MERGE
+    is_merge = list(transitions) == [Transition.MERGE]
     steps = InPlaceSteps(
         stores,
         now,
@@ -75,8 +76,9 @@ def run_due_moves(
         progress_bar=progress_bar,
         reconcile=reconcile,
     )
-    run = MoveRun(steps, pass_bytes=stores.policies.run_budget_bytes, expire_tenants=expire_tenants)
-    report = run.run(datasets, [transition])
+    pass_bytes = stores.policies.run_budget_bytes
+    run = MoveRun(steps, pass_bytes=pass_bytes, expire_tenants=expire_tenants, is_time_up=is_time_up)
+    report = run.run(datasets, transitions)
     moved_names = {receipt.unit.dataset for receipt in report.receipts}
     usages = {dataset.name: read_usage(stores, dataset) for dataset in datasets if dataset.name in moved_names}
     return DueMovesResult(report, steps.conflict_warnings, steps.expiry_warnings, usages)

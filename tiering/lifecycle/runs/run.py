@@ -71,6 +71,8 @@ class MoveRun:
         hands_over: Whether to make only one pass, and leave the remaining moves to another run.
         expire_tenants: Applies a dataset's `tenant_retention`. It is passed in because it uses `delete`, which this
             package may not import.
+        is_time_up: Says whether to start no further pass. A pass that has begun is finished, so that no rows are left
+            between two tiers, and no children without their parents.
     """
 
     def __init__(
@@ -82,10 +84,12 @@ class MoveRun:
         pass_bytes: int | None = None,
         hands_over: bool = False,
         expire_tenants: Callable[[str], TenantExpiry] | None = None,
+        is_time_up: Callable[[], bool] | None = None,
     ) -> None:
         self._steps = steps
         self._includes = includes
-        self._pass_bytes = pass_bytes
+        self._pass_budget = PassBudget(pass_bytes).shortened() if is_time_up else PassBudget(pass_bytes)
+        self._is_time_up = is_time_up or (lambda: False)
         self._hands_over = hands_over
         self._expire_tenants = expire_tenants
         self._postponed: set[Unit] = set()
@@ -101,6 +105,9 @@ class MoveRun:
         roots = [dataset for dataset in datasets if not dataset.parent]
         for index, root in enumerate(roots):
             if root.name in self.report.problems:
+                continue
+            if self._is_time_up():
+                self.report.out_of_time.append(root.name)
                 continue
             try:
                 self.run_family(root.family, plan_rounds(root, transitions))
@@ -139,6 +146,9 @@ class MoveRun:
                     self._run_round(members, transitions, includes)
             if self._hands_over or not self._postponed:
                 break
+            if self._is_time_up():
+                self.report.out_of_time.append(members[0].name)
+                return
             # Earlier units have had their turn, also those that failed.
             includes = partial(self._includes_from, min(unit.begin for unit in self._postponed))
         self.report.backlog += len(self._postponed)
@@ -181,7 +191,7 @@ class MoveRun:
             if moves:
                 # Children follow their parent, and a unit that was just merged goes on before it has late rows again.
                 is_limited = not member.parent and late_rows is not LateRows.LEAVE
-                budget = PassBudget(self._pass_bytes if is_limited else None)
+                budget = self._pass_budget if is_limited else PassBudget(None)
                 member_receipts = self._move_plan(replace(plan, moves=moves, stays=()), budget)
                 stopped_units += self._postponed
                 stopped_units += [receipt.unit for receipt in member_receipts if not is_finished(receipt)]
