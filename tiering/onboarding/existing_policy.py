@@ -37,12 +37,14 @@ class ExistingPolicy:
         Child tables are added with their parents. An error leaves the file unchanged.
         """
         text = self._content.decode()  # with its byte order mark and line endings
-        existing_entries = read_yaml(text).get("datasets") or {}
+        document = read_yaml(text)
+        existing_entries = document.get("datasets") or {}
         entries = {}
         for candidate in candidates:
             if not candidate.is_ready:
                 continue
             candidate.entry["class"] = self.class_name
+            candidate.findings = additions.apply_class_condition(candidate.findings, document[self.class_name])
             for member in candidate.family:
                 member.findings += additions.compare_with_namesake(member.entry, existing_entries)
                 entries[member.dataset] = member.entry

@@ -276,3 +276,15 @@ def test_init_mentions_the_key_for_a_status_column(open_shop, tmp_path):
     draft = " ".join((tmp_path / "draft.yaml").read_text().replace("#", "").split())
     assert draft.count("move_when") == 1
     assert f'`move_when: "{CLOSED}"`' in draft
+
+
+def test_a_table_that_init_adds_to_a_class_gets_its_condition_and_no_advice_to_write_one(open_shop):
+    shop = open_shop(EVENTS, "CREATE TABLE jobs (LIKE events INCLUDING ALL, status text)")
+    shop.own("INSERT INTO jobs SELECT *, CASE WHEN id > 7 THEN 'closed' END FROM events")
+    add = ("init", "Shop.jobs", "--add-to", "deployments/policies.yaml")
+    assert "whatever their status" in shop.ok(*add).out
+    shop.set_policy(("retention: 10y", f"retention: 10y, move_when: {json.dumps(CLOSED)}"), when(True, "events"))
+    assert "move_when" not in shop.ok(*add).out.replace("`move_when` of the class", "")
+    shop.ok("install")
+    shop.ok("run", "hot-to-warm", "--at", NOW)
+    assert (old_ids(shop, "jobs", "at"), old_ids(shop, "events", "at")) == (list(range(1, 8)), [])

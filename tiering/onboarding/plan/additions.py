@@ -16,6 +16,7 @@ from tiering import errors
 from tiering.model import Policies, Span
 from tiering.onboarding.plan.candidates import CandidateFinding
 from tiering.onboarding.plan.draft import dump_yaml
+from tiering.onboarding.plan.status import MoveWhenSuggestion
 from tiering.policy.lint import LintSeverity, PolicyFile, lint
 from tiering.policy.parser import parse_policies
 from tiering.policy.reader import read_yaml
@@ -49,6 +50,14 @@ def choose_class(policies: Policies, name: str | None) -> tuple[str, Span]:
         )
         raise errors.BadArgument(OPERATION, policies.file, cause, hint)
     return name, ages[name]
+
+
+def apply_class_condition(findings: list[CandidateFinding], class_body: object) -> list[CandidateFinding]:
+    """Replace the suggestion to add `move_when` with a note, if the new dataset's class already has a condition."""
+    if not isinstance(class_body, dict) or class_body.get("move_when", True) is True:
+        return findings
+    note = CandidateFinding("old rows move only if they meet the `move_when` of the class")
+    return [*(finding for finding in findings if not isinstance(finding, MoveWhenSuggestion)), note]
 
 
 def compare_with_namesake(entry: Entry, existing_entries: Mapping[str, Entry]) -> Iterator[CandidateFinding]:

@@ -9,6 +9,10 @@ from tiering.onboarding.plan.candidates import CandidateFinding, split_words
 _STATUS_WORDS = ("status", "state")
 
 
+class MoveWhenSuggestion(CandidateFinding):
+    """The note that old rows move whatever their status is. It does not apply in a class that has `move_when`."""
+
+
 def suggest_move_when(names: Iterable[str], *, is_collection: bool) -> Iterator[CandidateFinding]:
     """Yield a suggestion for the likeliest status column, such as `status` or `order_state`, if there is one."""
     matches = [name for name in sorted(names) if (words := split_words(name)) and words[-1] in _STATUS_WORDS]
@@ -22,7 +26,7 @@ def suggest_move_when(names: Iterable[str], *, is_collection: bool) -> Iterator[
         example = f"\"{name} = 'closed'\""
     else:
         example = f"'\"{name}\" = ''closed'''"
-    yield CandidateFinding(
+    yield MoveWhenSuggestion(
         f"old rows will move whatever their {name} is",
         f"To keep unfinished rows until they are finished, add a condition such as `move_when: {example}`.",
         needs_decision=True,
