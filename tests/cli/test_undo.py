@@ -1,10 +1,5 @@
 """`tiering undo` and its runbook, unusual expiries, and the question that a future `--at` asks on a terminal."""
 
-import io
-import os
-import pty
-import sys
-from contextlib import redirect_stdout
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -12,8 +7,7 @@ import pytest
 from tests.runbooks.pages import Shell, follows
 from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import NOW, days_ago
-from tests.text.outputs import terminal
-from tiering.cli import commands as cli
+from tests.support.terminal import answer_on_terminal
 from tiering.context import open_current_stores
 from tiering.model.watched import Series
 from tiering.monitor.data import collect_data
@@ -151,18 +145,7 @@ def test_bad_arguments_are_refused(empty_site, words):
 
 
 def on_terminal(site, answer, *words):
-    """Run the command with a terminal as stdin and stderr; return its exit code, its stdout and the terminal's text."""
-    ours, theirs = pty.openpty()
-    os.write(ours, answer)
-    printed = io.StringIO()
-    stdin = sys.stdin
-    try:
-        with open(theirs) as sys.stdin, terminal() as written, redirect_stdout(printed), site.entered():
-            code = cli.run([*words, "--at", FAR.isoformat(), "--json"])
-    finally:
-        sys.stdin = stdin
-        os.close(ours)
-    return code, printed.getvalue().encode(), b"".join(written).decode()
+    return answer_on_terminal(site, answer, *words, "--at", FAR.isoformat(), "--json")
 
 
 @slow

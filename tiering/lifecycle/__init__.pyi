@@ -73,7 +73,10 @@ from .stores.table_space import read_row_estimate as read_row_estimate
 from .stores.table_space import sample_table as sample_table
 from .stores.untier_journal import forget_journal as forget_journal
 from .sweep import SweepResult as SweepResult
+from .sweep import end_undo as end_undo
 from .sweep import run_sweep as run_sweep
+from .sweep.undo_end import UndoEnd as UndoEnd
+from .sweep.undo_end import plan_undo_end as plan_undo_end
 from .undo.undo_requests import UndoableMove as UndoableMove
 from .undo.undo_requests import cancel_expiries as cancel_expiries
 from .undo.undo_requests import list_undoable as list_undoable

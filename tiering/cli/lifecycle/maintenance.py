@@ -191,11 +191,15 @@ def sweep(
             now, yes or dry_run, "Delete", lambda: _deleted_table(run_sweep(stores, now, "", dry_run=True), True)
         )
         results = run_sweep(stores, now, actor(), dry_run=dry_run)
-    kept_rows = [(s.store, s.location, s.reason.removeprefix("kept: ")) for s in results if s.is_kept]
-    tables = (
-        [output.Table(f"kept ({len(kept_rows):,})", ["store", "location", "reason"], kept_rows)] if kept_rows else []
-    )
-    output.emit({"now": now, "dry_run": dry_run, "swept": results}, as_json, _deleted_table(results, dry_run), *tables)
+    output.emit({"now": now, "dry_run": dry_run, "swept": results}, as_json, *sweep_tables(results, dry_run=dry_run))
+
+
+def sweep_tables(results: Sequence[SweepResult], *, dry_run: bool) -> list[output.Table]:
+    """Build the table of the deleted items, and that of the kept ones if there are any."""
+    tables = [_deleted_table(results, dry_run)]
+    if kept_rows := [(s.store, s.location, s.reason.removeprefix("kept: ")) for s in results if s.is_kept]:
+        tables.append(output.Table(f"kept ({len(kept_rows):,})", ["store", "location", "reason"], kept_rows))
+    return tables
 
 
 def _deleted_table(results: Sequence[SweepResult], dry_run: bool) -> output.Table:

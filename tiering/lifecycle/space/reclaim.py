@@ -54,11 +54,11 @@ def _estimate_reusable(stores: Stores, dataset: Dataset) -> int | None:
     return None
 
 
-def vacuum_tables(stores: Stores) -> None:
+def vacuum_tables(stores: Stores, datasets: Sequence[Dataset]) -> None:
     """Vacuum the tables from which rows were moved since the last cleanup. Failures are logged, and left to
     autovacuum.
     """
-    for dataset in stores.policies.datasets:
+    for dataset in datasets:
         try:
             space_of(stores, dataset).vacuum()
         except errors.TieringError as exc:
@@ -69,6 +69,14 @@ def plan_shrink(stores: Stores, dataset: Dataset) -> list[ShrinkStep]:
     """List the table or collection rewrites that would return a dataset's free space to the file system."""
     require_definition(stores, dataset)
     return space_of(stores, dataset).plan_shrink()
+
+
+def require_no_running_move(stores: Stores, dataset: Dataset) -> None:
+    """Raise LeaseHeld if another run is moving or changing rows of the dataset."""
+    with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
+        for owner in lease_owners(connection, dataset.name).values():
+            cause = f"another run ({owner}) is moving rows of this dataset"
+            raise errors.LeaseHeld("shrink", dataset.name, cause, "Run the command again when that run has ended.")
 
 
 def shrink_dataset(stores: Stores, dataset: Dataset, steps: Sequence[ShrinkStep], actor: str) -> list[int]:
@@ -83,14 +91,7 @@ def shrink_dataset(stores: Stores, dataset: Dataset, steps: Sequence[ShrinkStep]
 
     new_sizes = []
     with begin_operation(stores, Operation.SHRINK, actor, [dataset]):
-        with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
-            for owner in lease_owners(connection, dataset.root.name).values():
-                raise errors.LeaseHeld(
-                    "shrink",
-                    dataset.name,
-                    f"another run ({owner}) is moving rows of this dataset",
-                    "Run the command again when that run has ended.",
-                )
+        require_no_running_move(stores, dataset.root)
         # A rewrite forgets the defaults of added columns and hides a migration's traces, so both are recorded first.
         install_dataset(stores, dataset)
         for step in steps:

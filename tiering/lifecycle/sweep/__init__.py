@@ -3,7 +3,7 @@
 This is the only part of the lifecycle that destroys data, and it never relies on Tiering's metadata alone. An old copy
 (trash.py) is only deleted when all of the following are true:
 
-- Its undo window has ended, and nothing refers to it.
+- Its undo window has ended, or a person has ended it (undo_end.py), and nothing refers to it.
 - No restorable backup needs it (restore_window.py).
 - The copy that replaced it has been read here, and has reached every region (successors.py).
 
@@ -12,5 +12,6 @@ the run's clock and the database server's. Nothing is deleted after a restore un
 reading at api.py.
 """
 
+from tiering.lifecycle.sweep.api import end_undo as end_undo
 from tiering.lifecycle.sweep.api import run_sweep as run_sweep
 from tiering.lifecycle.sweep.run import SweepResult as SweepResult

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -18,12 +18,13 @@ from tiering.lifecycle.lake.registrations import refresh_catalogs
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.operations.declarations import Operation
 from tiering.lifecycle.operations.entry import begin_operation
-from tiering.lifecycle.space.reclaim import vacuum_tables
+from tiering.lifecycle.space.reclaim import require_no_running_move, vacuum_tables
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.run import SweepResult, SweepRun
 from tiering.model import Dataset
 from tiering.stores.ledger.trash import close_moves, server_time
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.ledger.validations import prune_results
 from tiering.stores.opening import Stores
 
@@ -44,16 +45,43 @@ def run_sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = Fals
         TieringError: The first error that occurred. It is raised after everything else has been cleaned up.
     """
     with begin_operation(stores, Operation.SWEEP, actor, dry_run=dry_run):
-        return _sweep_stores(stores, now, actor, dry_run=dry_run)
+        return _sweep_stores(stores, stores.policies.datasets, now, actor, dry_run=dry_run)
 
 
-def _sweep_stores(stores: Stores, now: datetime, actor: str, *, dry_run: bool) -> list[SweepResult]:
+def end_undo(
+    stores: Stores, family: Sequence[Dataset], trash_ids: Collection[int], now: datetime, actor: str
+) -> list[SweepResult]:
+    """Sweep a table and its child tables as if the undo window of the old copies `trash_ids` were over.
+
+    Every other reason to keep a copy still applies. Copies that are not listed stay, because nobody has agreed to lose
+    them.
+
+    Raises:
+        LeaseHeld: A move of these datasets is running. Nothing was deleted.
+    """
+    with begin_operation(stores, Operation.SWEEP, actor):
+        for member in family:
+            require_no_running_move(stores, member)
+        with stores.warm.transaction("end the undo of", family[0].name) as connection:
+            append_audit(connection, actor, "end-undo", family[0].name, None, {"copies": len(trash_ids)})
+        return _sweep_stores(stores, family, now, actor, ended_ids=frozenset(trash_ids))
+
+
+def _sweep_stores(
+    stores: Stores,
+    datasets: Sequence[Dataset],
+    now: datetime,
+    actor: str,
+    *,
+    dry_run: bool = False,
+    ended_ids: frozenset[int] | None = None,
+) -> list[SweepResult]:
     if dry_run:
         marks.warn_if_diverged(stores)
     else:
         erased.synchronize_records(stores)
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
-        run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)
+        run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run, ended_ids)
     results: list[SweepResult] = []
     # External catalogs are refreshed first, because this sweep may delete the files that they still point to.
     problems = [] if dry_run else refresh_catalogs(stores)
@@ -67,19 +95,20 @@ def _sweep_stores(stores: Stores, now: datetime, actor: str, *, dry_run: bool) -
             # A missing file, or a table that a reader or a view blocks, must not stop the other jobs.
             problems.append(exc)
 
-    for dataset in stores.policies.datasets:
+    for dataset in datasets:
         if dataset.is_tiered:
             try_job(partial(_sweep_dataset, run, dataset, try_job))
         # A table can have empty partitions before its first move.
         if dataset.is_tiered_table:
             try_job(partial(leftovers.sweep_empty_partitions, stores, dataset, now, dry_run))
-    try_job(partial(leftovers.sweep_stage_tables, stores, dry_run))
-    try_job(partial(leftovers.sweep_read_logs, stores, now, dry_run))
-    try_job(partial(leftovers.sweep_sessions, stores, now, dry_run))
-    try_job(partial(_sweep_read_copies, run))
+    if ended_ids is None:  # these belong to any dataset
+        try_job(partial(leftovers.sweep_stage_tables, stores, dry_run))
+        try_job(partial(leftovers.sweep_read_logs, stores, now, dry_run))
+        try_job(partial(leftovers.sweep_sessions, stores, now, dry_run))
+        try_job(partial(_sweep_read_copies, run))
 
     if not dry_run:
-        vacuum_tables(stores)
+        vacuum_tables(stores, datasets)
         with stores.warm.transaction("close", "moves") as connection:
             close_moves(connection)
             prune_results(connection, RESULTS_MAX)

@@ -49,6 +49,7 @@ class SweepRun:
         now: The time that the caller gave, which may be in the future.
         clock: The earlier of `now` and the database server's time. The age of leftovers and `keep_until` dates are
             compared with this time, so that a wrong `now` cannot delete data early.
+        ended_ids: If not None, the sweep deletes only the old copies with these IDs, whatever their undo window.
     """
 
     stores: Stores
@@ -56,6 +57,7 @@ class SweepRun:
     clock: datetime
     actor: str
     dry_run: bool
+    ended_ids: frozenset[int] | None = None
 
     def guard_destruction(self, needs: Collection[str] = ()) -> None:
         """Check that no database or bucket was restored unnoticed, before the cleanup job deletes data.

@@ -47,7 +47,10 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
     than the current copy.
     """
     stores = run.stores
-    old_items = stores.ledger.trash(dataset.name, before=subtract_span(run.now, stores.policies.undo_window))
+    if run.ended_ids is None:
+        old_items = stores.ledger.trash(dataset.name, before=subtract_span(run.now, stores.policies.undo_window))
+    else:
+        old_items = [item for item in stores.ledger.trash(dataset.name) if item.trash_id in run.ended_ids]
     # This check takes no lock. `claim_trash` repeats it in the transaction that destroys a copy.
     if old_items:
         holds = read_holds(stores, dataset)
@@ -82,7 +85,8 @@ def _find_retained_items(
     """Return the old copies that must be kept beyond their undo window, such as for a backup, each with the reason."""
     policies = run.stores.policies
     retained_items = {}
-    restorable = [item for item in items if item.location not in in_use and restorable_until(policies, item) > run.now]
+    files = [item for item in items if item.store == "lake" and item.location not in in_use]
+    restorable = [item for item in files if restorable_until(policies, item) > run.now]
     has_backups = bool(restorable and policies.backup_window) and has_database_backups(run.stores)
     for item in restorable:
         if (until := restorable_until(policies, item, has_backups=has_backups)) > run.now:
