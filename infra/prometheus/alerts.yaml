@@ -240,6 +240,15 @@ groups:
       summary: A change to a table prevents Tiering from moving or expiring its rows.
       description: To see the cause and how to fix it, run `tiering doctor`. Queries are not affected.
       runbook: docs/runbooks/alerts.md#movespaused
+  - alert: RetentionOverdue
+    expr: tiering_retention_overdue > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: Rows are past their retention by the calendar, but do not expire.
+      description: 'Run `tiering doctor`. It says whether the policy file lacks `defaults: 0.9`, or the date is not confirmed.'
+      runbook: docs/runbooks/alerts.md#retentionoverdue
   - alert: WorkUnfinished
     expr: tiering_unfinished_operations > 0
     for: 300s

@@ -185,3 +185,17 @@ CASES = {
         expired_at=None,
     ),
 }
+
+IDLE_CASE = Case(
+    """\
+defaults: 0.9
+shop: {warm_to_cold: 3mo, retention: 1y}
+datasets:
+  orders: {class: shop, table: public.orders, time_column: created_at, time_zone: UTC, key: [id], unit: 1mo}
+  order_items: {parent: orders, table: public.order_items, key: [id]}
+""",
+    FAMILY,
+    FAMILY_TABLES,
+    expired_at=COLD_TIMES[0],
+)
+"""Tables whose only rows are years old, so that the steps of the other cases do not apply."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.deployed.cases import CASES, COLD_TIMES, HOT_AT, WARM_AT, complete_policies
+from tests.deployed.cases import CASES, COLD_TIMES, HOT_AT, IDLE_CASE, WARM_AT, complete_policies
 from tests.deployed.project import deployed
 from tests.deployed.steps import STEPS
 from tests.deployments.projects import PROJECT
@@ -55,3 +55,14 @@ def test_every_deployment_does_its_work(case, prefect_client, request):
                     project.compare_with_twin()
         assert project.completed == set(names) == deployments_of(case)
         project.ok("fsck", "--deep")
+
+
+@pytest.mark.slow
+def test_deployments_move_and_expire_all_rows_of_an_idle_table_by_the_calendar(prefect_client, fresh_settings):
+    with deployed(IDLE_CASE, fresh_settings, prefect_client) as project:
+        project.write(IDLE_CASE.expired_at)
+        project.run_deployment("warm-to-cold/shop")
+        assert project.datasets_in("unit", IDLE_CASE.expired_at, "tier = 'cold'") == project.row_datasets
+        project.compare_with_twin()
+        STEPS["expire"](project, "expire/shop")
+        project.compare_with_twin()

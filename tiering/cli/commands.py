@@ -78,6 +78,7 @@ SECTIONS = {
         "release": "lifecycle.moves:release",
         "conflicts": "lifecycle.conflicts:conflicts",
         "withheld": "onboarding:withheld",
+        "confirm-date": "lifecycle.confirm_date:confirm_date",
     },
     "Back up": {
         "backup": "backup:backup",

@@ -41,6 +41,7 @@ from .resolve import ConflictDescription as ConflictDescription
 from .resolve import check_collection as check_collection
 from .resolve import describe_conflicts as describe_conflicts
 from .resolve import resolve_conflicts as resolve_conflicts
+from .retention.confirmed_date import confirm_date as confirm_date
 from .retention.past_retention import find_past_retention as find_past_retention
 from .retention.past_retention import log_past_retention as log_past_retention
 from .retention.unusual_expiry import accept_expiries as accept_expiries

@@ -15,6 +15,7 @@ from tiering.lifecycle.cancel import cancel_if_abandoned, find_emptied_moves
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, verdict_of
@@ -144,7 +145,16 @@ def _build_receipt(record: MoveRecord) -> Receipt:
         problem=record.problem,
         stage_seconds=tuple(sorted(record.stage_seconds.items())),
         has_validation=record.details.has_validation,
+        route=_route_of(record),
     )
+
+
+def _route_of(record: MoveRecord) -> str:
+    if record.transition is not Transition.HOT_TO_WARM:
+        return ""
+    if record.direct_export.rows_stamp:
+        return Route.IN_PLACE
+    return Route.BATCHES if record.direct_export.is_batched else ""
 
 
 def read_verdict(stores: Stores, dataset: Dataset, span: TimeRange, now: datetime) -> Verdict:

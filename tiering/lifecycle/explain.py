@@ -17,7 +17,7 @@ from tiering.lifecycle.plan.past_retention import PastRetention
 from tiering.lifecycle.plan.waiting import summarize_waiting
 from tiering.lifecycle.planning import placement
 from tiering.lifecycle.retention.past_retention import past_retention_of
-from tiering.model import Dataset, Pin, Reason, Tier, Transition, Unit
+from tiering.model import Dataset, Pin, Plan, Reason, Tier, Transition, Unit
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 
@@ -60,6 +60,8 @@ class UnitExplanation:
     rehydrated_until: datetime | None
     placement: tuple[str, ...]
     validation: dict[str, Any] | None
+    route: str
+    route_reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +84,15 @@ def explain_plans(stores: Stores, datasets: Iterable[Dataset], now: datetime, *,
     past_retention = []
     for survey in plans.surveyed:
         waiting = summarize_waiting(survey.dataset, survey.residences, survey.plan.reference)
-        if reasons := saved_plans.find_plan_notes(stores, survey.dataset) + waiting:
+        if reasons := saved_plans.find_plan_notes(stores, survey.dataset) + waiting + _note_held_back(survey.plan):
             notes[survey.dataset.name] = reasons
         if overdue := past_retention_of(stores, survey.dataset, survey.residences, survey.newest, now):
             past_retention.append(overdue)
     return ExplainedPlans(plans, notes, past_retention)
+
+
+def _note_held_back(plan: Plan) -> tuple[Reason, ...]:
+    return (Reason("unconfirmed_date", plan.held_back),) if plan.held_back else ()
 
 
 def explain_dataset(
@@ -99,6 +105,7 @@ def explain_dataset(
     (survey,) = plans.surveyed
     notes = saved_plans.find_dataset_notes(stores, dataset)
     notes += summarize_waiting(dataset, survey.residences, survey.plan.reference)
+    notes += _note_held_back(survey.plan)
     notes += tuple(Reason("budget", wait.text) for wait in plans.waits)
     decisions = {}
     if with_placement:
@@ -107,6 +114,7 @@ def explain_dataset(
     results = validation_results.newest_by_unit(stores.warm, dataset.name)
     moves = survey.moves
     stays = survey.stays
+    estimates = {estimate.move.unit.begin: estimate for estimate in plans.estimates}
     units = []
     for residence in survey.residences:
         unit = residence.unit
@@ -114,6 +122,7 @@ def explain_dataset(
             continue
         move = moves.get(unit.begin)
         stay = stays.get(unit.begin)
+        estimate = estimates.get(unit.begin)
         result = results.get(unit.name)
         next_transition = move.transition if move else None
         explanation = UnitExplanation(
@@ -133,13 +142,15 @@ def explain_dataset(
             due_at=move.due_at if move else None,
             next_date=stay.next_date if stay else None,
             reasons=stay.reasons if stay else (),
-            rules=evaluate_rules(dataset, residence, survey.pins, survey.plan.reference, next_transition),
+            rules=evaluate_rules(dataset, residence, survey.pins, survey.plan, next_transition),
             pins=governing_pins(residence, survey.pins),
             hold=residence.hold,
             lease=residence.lease_owner,
             rehydrated_until=residence.rehydrated_until,
             placement=decisions.get(unit.begin, ()),
             validation=validation_results.describe_result(settings, result) if result else None,
+            route=estimate.route if estimate else "",
+            route_reason=estimate.route_reason if estimate else "",
         )
         units.append(explanation)
     index = validation_results.data_docs_url(settings, validation_results.index_page(dataset.name))

@@ -24,7 +24,8 @@ from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSa
 from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.moves import LEAVING_HOT, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
-from tiering.lifecycle.planning.direct_exports import choose_routes
+from tiering.lifecycle.planning.direct_exports import find_route_obstacles
+from tiering.lifecycle.planning.expiry_time import read_expiry_reference
 from tiering.lifecycle.planning.survey import (
     align_with_family,
     plan_dataset,
@@ -149,11 +150,16 @@ def make_plans(
     waits = []
     costs = dict[Move, SpaceCost]()
     routes = dict[Move, Route]()
+    route_reasons = dict[Move, str]()
     for (dataset, residences, newest), dataset_pins in zip(surveys, pins, strict=True):
-        plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), dataset_pins)
+        kinds = transitions or tuple(Transition)
+        until = read_expiry_reference(stores, dataset, residences, newest, now)
+        plan = plan_moves(dataset, residences, newest, now, kinds, dataset_pins, expires_until=until)
         plan = align_with_family(stores, plan, residences)
         surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, dataset_pins, plan))
-        routes |= choose_routes(stores, dataset, plan.moves, plan.now)
+        for move, obstacle in find_route_obstacles(stores, dataset, plan.moves, plan.now).items():
+            routes[move] = Route.BATCHES if obstacle else Route.IN_PLACE
+            route_reasons[move] = obstacle
         dataset_costs = estimate_costs(stores, dataset, plan.moves, residences, plan.now, routes)
         costs |= dataset_costs
         if wait := predict_wait(stores, plan, dataset_costs):
@@ -166,7 +172,10 @@ def make_plans(
     lake_bytes = {move.unit: cost.lake_bytes for move, cost in costs.items()}
     estimator = MoveEstimator(stores.policies.prices, compute_statistics(samples), stores.is_one_database, lake_bytes)
     estimates = tuple(estimate for entry in surveyed for estimate in _estimate_moves(estimator, entry))
-    estimates = tuple(replace(estimate, route=routes.get(estimate.move, "")) for estimate in estimates)
+    estimates = tuple(
+        replace(estimate, route=routes.get(estimate.move, ""), route_reason=route_reasons.get(estimate.move, ""))
+        for estimate in estimates
+    )
     units = ((entry.dataset, residence) for entry in surveyed for residence in entry.residences)
     totals = estimator.total(units, estimates)
     space = sum(costs.values(), SpaceCost())
@@ -478,8 +487,10 @@ def _stale_plan_error(document: Mapping[str, Any], cause: str) -> errors.Permane
 
 def _find_changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now: datetime) -> list[str]:
     dataset = require_dataset(stores, name)
-    residences, newest = survey_dataset(stores, dataset)
-    plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
+    residences, newest = survey_dataset(stores, dataset, now=now)
+    until = read_expiry_reference(stores, dataset, residences, newest, now)
+    pins = read_active_pins(stores, dataset, now)
+    plan = plan_moves(dataset, residences, newest, now, pins=pins, expires_until=until)
     plan = align_with_family(stores, plan, residences)
     by_begin = {residence.unit.begin: residence for residence in residences}
     verdicts: dict[datetime, Move | Stay] = {move.unit.begin: move for move in plan.moves}

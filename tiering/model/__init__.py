@@ -608,6 +608,7 @@ class Plan:
     Attributes:
         reference: The time up to which ages are measured, or None if that takes a row and the dataset has none.
         expiry_reference: The same for expiry. It is earlier than `reference` if the date is not confirmed.
+        held_back: The error message for the expiries that an unconfirmed date holds back, or empty.
     """
 
     dataset: str
@@ -616,11 +617,15 @@ class Plan:
     moves: tuple[Move, ...]
     stays: tuple[Stay, ...]
     expiry_reference: datetime | None = None
+    held_back: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The result of moving one time range: the state that the move reached, with row count, sizes and duration."""
+    """The result of moving one time range: the state that the move reached, with row count, sizes and duration.
+
+    `route` says how the rows left an ordinary table, `in place` or `batches`. It is empty for other moves.
+    """
 
     unit: Unit
     transition: Transition
@@ -633,3 +638,4 @@ class Receipt:
     problem: str = ""
     stage_seconds: tuple[tuple[str, float], ...] = field(default=())
     has_validation: bool = False
+    route: str = ""

@@ -35,6 +35,7 @@ from tiering.monitor.data import (
 )
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.outbox import MESSAGES_MAX, Outbox
+from tiering.monitor.overdue_rows import collect_overdue_rows
 from tiering.monitor.pages.site import MonitorSite
 from tiering.monitor.pages.sources import PageSources
 from tiering.monitor.plan import alerts, notices
@@ -73,8 +74,8 @@ MINUTE_POLLS = 4
 ARCHIVE_POLLS = 8
 DATA_POLLS = 20
 IDLE_ARCHIVE_POLLS = 60
-DRILL_POLLS = 240
-"""The number of polls between two readings of the age of the last disaster recovery test.
+HOUR_POLLS = 240
+"""The number of polls between two readings of the age of the last disaster recovery test, or of overdue rows.
 
 This and the constants above are intervals for expensive metrics that change slowly: 1, 2, 5, 15 and 60 minutes.
 """
@@ -113,11 +114,12 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
             ("the ledger", partial(collect_quarantines, stores), MINUTE_POLLS),
             ("unfinished work", partial(collect_unfinished_work, stores), MINUTE_POLLS),
             ("the tables' obstacles", partial(collect_obstacles, stores), DATA_POLLS),
+            ("overdue rows", lambda: collect_overdue_rows(stores, datetime.now(UTC)), HOUR_POLLS),
             ("the lake's objects", partial(collect_damage, stores), DATA_POLLS),
             ("the high-water marks", partial(collect_divergences, stores), DATA_POLLS),
         ]
         if has_backups and settings.backup_key:
-            checks.append(("the drill reports", partial(_collect_drill_age, settings), DRILL_POLLS))
+            checks.append(("the drill reports", partial(_collect_drill_age, settings), HOUR_POLLS))
         targets += _targets_of(checks, every_seconds)
         if settings.platform_url is not None:
             collect_gateway = stack.enter_context(load_platform().open_gateway_collector(settings, stores))

@@ -42,6 +42,7 @@ from tiering.monitor.backup_trial import with_backup_trial
 from tiering.monitor.buckets import check_capabilities
 from tiering.monitor.catalogs import check_catalogs
 from tiering.monitor.orchestration import SECRETS, examine_prefect
+from tiering.monitor.overdue_rows import check_overdue_rows
 from tiering.monitor.ownership import check_only_copy, check_owner, describe_uncompared
 from tiering.monitor.plan.calendars import check_calendars
 from tiering.monitor.plan.doctor import (
@@ -161,6 +162,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         if is_installed:
             yield from _run_check("ledger", partial(check_sql_settings, stores))
             yield from _run_check("policy", partial(check_waiting_rows, stores, datetime.now(UTC)))
+            yield from _run_check("policy", partial(check_overdue_rows, stores, datetime.now(UTC)))
             yield from _run_check("ledger", partial(check_catalogs, stores))
             yield from _run_check("policy", partial(check_backup_traffic, settings, stores))
         yield from check_schedules(stores, settings.policies)

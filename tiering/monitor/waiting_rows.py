@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
-from tiering.lifecycle.plan import count_waiting_past_retention
+from tiering.lifecycle.plan import age_reference, count_waiting_past_retention
 from tiering.lifecycle.planning import survey_dataset
-from tiering.model.table_time import on_clock
 from tiering.model.text import plural
 from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
@@ -20,7 +19,7 @@ def check_waiting_rows(stores: Stores, now: datetime) -> Iterator[DoctorRemark]:
         if not (dataset.move_when and dataset.is_tiered and hot_tier_of(stores, dataset).is_configured()):
             continue
         residences, newest = survey_dataset(stores, dataset, is_routine=True)
-        reference = newest and min(on_clock(dataset, now), newest)
+        reference = age_reference(dataset, newest, now)
         if count := count_waiting_past_retention(dataset, residences, reference):
             text = (
                 f"{plural(count, 'row is', 'rows are')} past the retention of {dataset.policy.retention}, but "

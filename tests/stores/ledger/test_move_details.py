@@ -10,7 +10,7 @@ from tiering.stores.ledger.records import MoveKind, MoveRecord
 
 RELEASED_KEYS = """
 accepted before checked chunks_stamp class_before copied_at_check copied_bytes delete etag expired_at field_id_max
-fingerprint given_back has_validation hot_mark_number ids is_discard is_oversized is_unequal keep_until
+fingerprint given_back has_validation hot_mark_number ids is_batched is_discard is_oversized is_unequal keep_until
 kept_fingerprint key late mark outdated_at overdue_at partition partition_definition partition_objects print
 quarantined_at reopened_count replaced reserved_bytes restored_count row_bytes_max rows rows_stamp selected sha256
 skipped_count sources stage stamp storage_class suppressed_triggers table_identity tier time_format time_zone undone

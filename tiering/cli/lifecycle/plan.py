@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -112,12 +113,20 @@ def plan(
     tenants.emit_with_expiries(document | ({"file": out_file} if out_file else {}), expiries, as_json, *tables)
     for name, reasons in explained.notes.items():
         output.notes(f"{name}: {reason.code}: {reason.text}" for reason in reasons)
+    _note_routes((e.move.unit.dataset, e.route_reason) for e in plans.estimates)
     for child in plans.children:
         output.note(f"{child.dataset}: the total includes about {plural(child.row_count, 'row')} of this child table.")
     output.notes(explained.past_retention)
     output.notes([f"{wait.dataset}: {wait.text}." for wait in plans.waits])
     if out_file:
         output.note(f"Saved {plural(len(plans.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
+
+
+def _note_routes(reasons: Iterable[tuple[str, str]]) -> None:
+    """Say why time ranges move in batches, once for each dataset and reason."""
+    for (dataset, reason), count in Counter(reasons).items():
+        if reason:
+            output.note(f"{dataset}: route: {plural(count, 'unit moves', 'units move')} in batches: {reason}.")
 
 
 def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
@@ -296,6 +305,7 @@ def explain(
         explanation, expiries, as_json, *(() if as_json else _explain_tables(explanation, in_full))
     )
     output.notes(f"{target.name}: {note.code}: {note.text}" for note in explanation.notes)
+    _note_routes((target.name, entry.route_reason) for entry in explanation.units)
     if not as_json:
         results = [entry.validation for entry in explanation.units if entry.validation]
         _note_results(results, explanation.data_docs, is_one_unit=bool(only_unit))
@@ -342,6 +352,8 @@ def _unit_row(row: UnitExplanation, now: datetime) -> tuple[Any, ...]:
     tier = " ".join(word for word in (row.tier, "compressed" if row.compressed else "", place) if word)
     reasons = "; ".join(f"{reason.code}: {reason.text}" for reason in row.reasons)
     due_move = f"{shown_name(str(row.next))} now"
+    if row.route:
+        due_move += f" ({row.route})"
     if row.rehydrated_until and row.rehydrated_until > now:
         due_move += f"; rehydrated until {format_value(row.rehydrated_until)}"
     size = format_bytes(row.size_bytes)

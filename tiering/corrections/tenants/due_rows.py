@@ -11,9 +11,8 @@ from datetime import datetime
 from tiering.corrections.tenants import plan, search
 from tiering.lifecycle import list_kept_ranges, read_holds
 from tiering.lifecycle.plan import UnitGrid
-from tiering.lifecycle.planning import survey_dataset
+from tiering.lifecycle.planning import read_expiry_reference, survey_dataset
 from tiering.model import Dataset
-from tiering.model.table_time import on_clock
 from tiering.policy.spans import EARLIEST, overlaps_any
 from tiering.stores.opening import Stores
 
@@ -25,10 +24,11 @@ def read_tenant_due_test(stores: Stores, dataset: Dataset, now: datetime) -> Cal
     """
     assert dataset.tenant_retention is not None
     residences, newest = survey_dataset(stores, dataset, is_routine=True)
-    if newest is None:
+    reference = read_expiry_reference(stores, dataset, residences, newest, now)
+    if reference is None:
         return lambda _tenant, _at: False
     plans = search.read_plans(stores, dataset, dataset.tenant_retention)
-    cutoffs = plan.find_cutoffs(dataset, plans, min(on_clock(dataset, now), newest))
+    cutoffs = plan.find_cutoffs(dataset, plans, reference)
     grid = UnitGrid.of(dataset.unit, [(residence.unit.begin, residence.unit.end) for residence in residences])
     # Not from the residences: a unit that has lost all its rows has none.
     holds = read_holds(stores, dataset)

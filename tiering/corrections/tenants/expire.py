@@ -26,10 +26,9 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import pacer_of
 from tiering.lifecycle.lake import is_deep_archived, require_all_readable
 from tiering.lifecycle.plan import has_deleted_rows
-from tiering.lifecycle.planning import confirm_time_reached
+from tiering.lifecycle.planning import confirm_time_reached, read_expiry_reference
 from tiering.lifecycle.schema import require_converted
 from tiering.model import Dataset, Form, Residence, TenantRetention, Tier, Unit
-from tiering.model.table_time import on_clock
 from tiering.model.tenants import TenantExpiry, TenantIndex
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST
@@ -61,8 +60,8 @@ def expire_tenants(
     result = TenantExpiry(name, dry_run)
     with _report_errors(result, name):
         residences, newest = lifecycle.survey_dataset(stores, dataset, is_routine=True)
-        if newest is not None:
-            reference = min(on_clock(dataset, now), newest)
+        reference = read_expiry_reference(stores, dataset, residences, newest, now)
+        if newest is not None and reference is not None:
             index = _read_index(stores, name, search.identify_column(stores, dataset, dataset.tenant_retention.column))
             expiry = _ExpiryRun(
                 stores, dataset, dataset.tenant_retention, now, reference, moved_at, actor, index, result
@@ -129,8 +128,8 @@ class _ExpiryRun:
         # What today's retentions would already have taken at the last run has come due suddenly.
         last_cutoffs = plan.find_cutoffs(self.dataset, plans, self.index.reference or self.reference)
         due_units = self._search_units(residences, cutoffs, last_cutoffs)
-        is_table = self.dataset.form is Form.TABLE
-        if due_units and is_table and not confirm_time_reached(self.stores, self.dataset, self.reference):
+        may_be_estimate = self.dataset.form is Form.TABLE and not self.dataset.ages_by_calendar
+        if due_units and may_be_estimate and not confirm_time_reached(self.stores, self.dataset, self.reference):
             # The newest row was estimated from statistics, and has been deleted since.
             residences, newest = lifecycle.survey_dataset(self.stores, self.dataset)
             self.reference = min(self.reference, newest or EARLIEST)

@@ -79,6 +79,7 @@ class MoveEstimate:
         month_before, month_after: The monthly storage cost of the rows.
         once: The one-time cost of S3 requests.
         route: How the rows leave an ordinary table, `in place` or `batches`. It is empty for other moves.
+        route_reason: Why the rows move in batches, or empty.
     """
 
     move: Move
@@ -93,6 +94,7 @@ class MoveEstimate:
     once: float
     basis: str
     route: str = ""
+    route_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from tiering.lifecycle.plan.moves import has_passed
 from tiering.lifecycle.plan.placement import SHIFTABLE_TRANSITIONS, ActivePins, shift_policy
-from tiering.model import Dataset, Pin, Residence, Span, Transition
+from tiering.model import Dataset, Pin, Plan, Residence, Span, Transition
 from tiering.policy.spans import due_time, subtract_span
 
 
@@ -36,12 +36,11 @@ class EvaluatedRule:
 
 
 def evaluate_rules(
-    dataset: Dataset, residence: Residence, pins: ActivePins, reference: datetime | None, next_step: Transition | None
+    dataset: Dataset, residence: Residence, pins: ActivePins, plan: Plan, next_step: Transition | None
 ) -> tuple[EvaluatedRule, ...]:
     """Evaluate each age rule of the policy for one time range, in the order in which the rules take effect.
 
-    `reference` is the time up to which ages are measured, or None if the dataset has no rows. `next_step` is the move
-    that is planned for the range.
+    Ages are measured as in `plan`. `next_step` is the move that is planned for the range.
     """
     base_policy = dataset.policy
     policy = shift_policy(dataset.policy, pins, residence.unit)
@@ -54,15 +53,16 @@ def evaluate_rules(
         *((Transition.ARCHIVE, str(name), age, age) for name, age in dataset.storage),
         (Transition.EXPIRE, "", policy.retention, base_policy.retention),
     ]
+    references = dict.fromkeys(Transition, plan.reference) | {Transition.EXPIRE: plan.expiry_reference}
     return tuple(
         EvaluatedRule(
             transition=step,
             target=target,
-            value=_format_age(residence.unit.end, reference),
+            value=_format_age(residence.unit.end, references[step]),
             threshold=str(age),
             policy=str(base_age),
             due_at=due_time(residence.unit.end, age),
-            verdict=_rule_verdict(dataset, residence, step, target, age, reference, next_step),
+            verdict=_rule_verdict(dataset, residence, step, target, age, references[step], next_step),
         )
         for step, target, age, base_age in stages
         if age is not None

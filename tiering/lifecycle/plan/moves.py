@@ -14,7 +14,7 @@ from datetime import datetime
 from enum import Enum
 
 from tiering.errors import VerificationError
-from tiering.lifecycle.plan.ages import age_reference, expiry_reference
+from tiering.lifecycle.plan.ages import age_reference, describe_held_back, newest_row_reference
 from tiering.lifecycle.plan.placement import NO_PINS, SHIFTABLE_TRANSITIONS, ActivePins, pin_reason, shift_policy
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
 from tiering.lifecycle.plan.waiting import describe_waiting
@@ -119,6 +119,8 @@ def plan_moves(
     transitions: Collection[Transition] = tuple(Transition),
     pins: ActivePins = NO_PINS,
     late_rows: LateRows = LateRows.WAIT,
+    *,
+    expires_until: datetime | None = None,
 ) -> Plan:
     """Decide for each time range of a dataset, oldest first, either its next move or the reasons why it stays.
 
@@ -130,6 +132,7 @@ def plan_moves(
         transitions: The kinds of move to plan. A range that is due for another kind stays, as `other_transition`.
         pins: The decisions to move ranges earlier or later than the policy, from `placement.index_active_pins`.
         late_rows: What to do with a due range that has unmerged new rows, if `transitions` includes no merge.
+        expires_until: The result of `read_expiry_reference`. Without it, ages for expiry count up to the newest row.
 
     Raises:
         ValueError: A timestamp has no time zone, or a time range belongs to another dataset.
@@ -137,7 +140,8 @@ def plan_moves(
     """
     now = in_utc(now)
     reference = age_reference(dataset, newest_row_at, now)
-    clock = _PlanClock(now, reference, expiry_reference(dataset, newest_row_at, now))
+    expiry_reference = newest_row_reference(dataset, expires_until or newest_row_at, now)
+    clock = _PlanClock(now, reference, expiry_reference)
     moves: list[Move] = []
     stays: list[Stay] = []
     for residence in sorted(residences, key=lambda item: (item.unit.begin, item.unit.end)):
@@ -149,7 +153,9 @@ def plan_moves(
             moves.append(verdict)
         else:
             stays.append(Stay(residence.unit, residence.tier, verdict))
-    plan = Plan(dataset.name, now, reference, tuple(moves), tuple(stays), clock.expiry_reference)
+    plan = Plan(dataset.name, now, reference, tuple(moves), tuple(stays), expiry_reference)
+    if Transition.EXPIRE in transitions and not dataset.parent:
+        plan = replace(plan, held_back=describe_held_back(dataset, residences, expiry_reference, now))
     check_plan(plan, dataset, residences, pins)
     return plan
 
@@ -531,6 +537,8 @@ def _waiting_reason(at: datetime, step: Transition, case: _UnitCase) -> Reason:
         return Reason("no_rows", f"the dataset has no rows to measure age against; {step} at {format_time(at)}", at)
     if case.home.unit.begin > on_clock(case.dataset, clock.now):
         return Reason("future", f"its rows are dated after now and do not age; {step} at {format_time(at)}", at)
+    if at <= clock.now and case.dataset.ages_by_calendar:
+        return Reason("unconfirmed_date", f"{step} is due at {format_time(at)}, but that time is not confirmed")
     if at <= clock.now:
         text = f"the newest row is from {format_time(clock.reference)}; {step} once rows reach {format_time(at)}"
         return Reason("newest", text, at)

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from tiering.lifecycle.plan.ages import age_reference
 from tiering.lifecycle.plan.expiry import arrived_overdue
 from tiering.model import Dataset, Residence, Tier, Unit
-from tiering.model.table_time import on_clock
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import subtract_span, unit_bounds
 
@@ -60,8 +60,7 @@ def units_past_retention(
         return []
     if dataset.policy.hot_age is None and dataset.has_rows:  # rows expire only outside the hot tier
         return []
-    # As in the planner, ages count from the newest row if that is older than the clock.
-    cutoff = subtract_span(min(on_clock(dataset, now), max(times)), dataset.policy.retention)
+    cutoff = subtract_span(age_reference(dataset, max(times), now) or now, dataset.policy.retention)
     kept_begins = {residence.unit.begin for residence in residences if residence.hold or residence.is_kept}
     new_residences = [
         Residence(Unit(dataset.name, *unit_bounds(time, dataset.unit)), Tier.HOT, "", row_count=count)

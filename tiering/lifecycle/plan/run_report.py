@@ -37,6 +37,8 @@ class RunReport:
         leased: The time ranges that were skipped because another run is moving them, with a message for each.
         blocked: The time ranges that cannot move yet, with the reason for each.
         found_quarantined: The time ranges that were already quarantined when the run planned them.
+        held_back: The message for each dataset whose expiry an unconfirmed date holds back. It is a problem too, unless
+            the run is a dry run.
         waits: The moves that were postponed for lack of disk or WAL space.
         backlog: The number of due moves that were left to the next run, because this run reached its size limit.
         out_of_time: The datasets whose work was not started or not finished, because the run reached its time limit.
@@ -50,6 +52,7 @@ class RunReport:
     leased: dict[str, str] = field(default_factory=dict)
     blocked: dict[str, str] = field(default_factory=dict)
     found_quarantined: list[Unit] = field(default_factory=list)
+    held_back: dict[str, str] = field(default_factory=dict)
     waits: list[BudgetWait] = field(default_factory=list)
     backlog: int = 0
     tenant_expiries: list[TenantExpiry] = field(default_factory=list)
@@ -59,6 +62,10 @@ class RunReport:
         """Add a plan's moves and its blocked time ranges to the report. A later plan can unblock a range."""
         known_moves = {(move.unit, move.transition) for move in self.due}
         self.due += [move for move in plan.moves if (move.unit, move.transition) not in known_moves]
+        if plan.held_back:
+            self.held_back[plan.dataset] = plan.held_back
+            if not self.is_dry_run:
+                self.problems[plan.dataset] = plan.held_back
         for move in plan.moves:
             self.blocked.pop(move.unit.name, None)
         for stay in plan.stays:
@@ -74,6 +81,8 @@ class RunReport:
     def describe_waits(self) -> list[str]:
         """Return messages that explain why some due moves were left to a later run."""
         texts = [f"{wait.dataset}: {wait.text}" for wait in self.waits if not wait.is_stalled]
+        if self.is_dry_run:
+            texts += [text.removesuffix(".") for text in self.held_back.values()]
         if self.blocked:
             unit, reason = next(iter(self.blocked.items()))
             texts.append(f"{plural(len(self.blocked), 'unit')} cannot move yet ({unit}: {reason})")

@@ -12,7 +12,6 @@ from datetime import datetime, timedelta
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.plan import in_place as limits
-from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.moves import passes_warm_tier
 from tiering.model import Dataset, Move, State, Transition, Unit
 from tiering.stores.opening import Stores
@@ -37,54 +36,69 @@ def allows_direct_export(stores: Stores, dataset: Dataset) -> bool:
 
 def select_exportable_units(stores: Stores, dataset: Dataset, units: Sequence[Unit], now: datetime) -> list[Unit]:
     """Return the time ranges whose age and earlier attempts allow a direct export."""
+    return [unit for unit, obstacle in _find_unit_obstacles(stores, dataset, units, now).items() if not obstacle]
+
+
+def _find_unit_obstacles(stores: Stores, dataset: Dataset, units: Sequence[Unit], now: datetime) -> dict[Unit, str]:
     with stores.hot.transaction("list the holding tables of", dataset.table) as connection:
         sealed_parts = partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
-    # A move that has begun in batches continues that way.
     begun = {part.begin for part in sealed_parts}
-    units = [unit for unit in units if unit.begin not in begun and passes_warm_tier(dataset, unit, now)]
-    return [unit for unit in units if not _has_given_up(stores, unit, now)]
+    obstacles = {}
+    for unit in units:
+        if unit.begin in begun:
+            obstacles[unit] = "the move has already begun in batches"
+        elif not passes_warm_tier(dataset, unit, now):
+            obstacles[unit] = "the time range is past its retention"
+        else:
+            obstacles[unit] = _find_failed_attempts(stores, unit, now)
+    return obstacles
 
 
-def _has_given_up(stores: Stores, unit: Unit, now: datetime) -> bool:
+def _find_failed_attempts(stores: Stores, unit: Unit, now: datetime) -> str:
     attempts = [move.direct_export for move in stores.ledger.moves(unit.dataset, [State.RECLAIMED], unit.begin)]
     recent = [attempt for attempt in attempts if attempt.outdated_at and attempt.outdated_at > now - ATTEMPTS_WINDOW]
-    return len(recent) >= ATTEMPTS_MAX or any(attempt.is_oversized for attempt in recent)
+    if any(attempt.is_oversized for attempt in recent):
+        return "the time range turned out to be too large for one transaction"
+    return "writes or locks have interrupted the last exports in place" if len(recent) >= ATTEMPTS_MAX else ""
 
 
-def choose_routes(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: datetime) -> dict[Move, Route]:
-    """Choose the route of each move that takes a time range out of an ordinary table. Other moves are left out."""
-    leaving_moves = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
-    if not leaving_moves or not dataset.table or dataset.parent:
+def find_route_obstacles(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: datetime) -> dict[Move, str]:
+    """Say for each move out of an ordinary table why it goes in batches, or "" if it is exported in place.
+
+    Other moves are left out.
+    """
+    if not dataset.table or dataset.parent or not any(move.transition is Transition.HOT_TO_WARM for move in moves):
         return {}
     with stores.hot.transaction("inspect", dataset.table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if not _is_ordinary_table(connection, dataset):
             return {}
-    exports = select_exports_in_place(stores, dataset, leaving_moves, now)
-    return dict.fromkeys(leaving_moves, Route.BATCHES) | dict.fromkeys(exports, Route.IN_PLACE)
+    return _find_obstacles(stores, dataset, moves, now)
 
 
 def select_exports_in_place(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: datetime) -> list[Move]:
     """Return the moves that export their rows in place. The database is read only if the policy and a size allow it."""
-    if not allows_direct_export(stores, dataset) or dataset.children or dataset.route == "batches":
+    if not dataset.table or dataset.parent:
         return []
-    # The backup that lets rows leave the table may lack the newest. In the warm tier, they wait for another one.
-    if dataset.wait_for_backup:
-        return []
-    size_bytes_min = 0 if dataset.route == "prefer_in_place" else limits.SIZE_BYTES_MIN
-    wal_budget = stores.policies.budget.wal_bytes
-    fitting_moves = {
-        move.unit: move
+    return [move for move, obstacle in _find_obstacles(stores, dataset, moves, now).items() if not obstacle]
+
+
+def _find_obstacles(stores: Stores, dataset: Dataset, moves: Sequence[Move], now: datetime) -> dict[Move, str]:
+    policy_obstacle = limits.find_policy_obstacle(dataset, is_one_database=stores.is_one_database)
+    obstacles = {
+        move: policy_obstacle or limits.find_size_obstacle(dataset, move, stores.policies.budget.wal_bytes)
         for move in moves
         if move.transition is Transition.HOT_TO_WARM
-        and move.size_bytes >= size_bytes_min
-        and limits.is_expected_to_fit(move.row_count, move.size_bytes, wal_budget)
     }
+    fitting_moves = {move.unit: move for move, obstacle in obstacles.items() if not obstacle}
     if not fitting_moves:
-        return []
+        return obstacles
     with stores.hot.transaction("inspect", dataset.table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if not _is_ordinary_table(connection, dataset) or in_place.find_obstacle(connection, dataset):
-            return []
-    return [fitting_moves[unit] for unit in select_exportable_units(stores, dataset, list(fitting_moves), now)]
+        is_ordinary = _is_ordinary_table(connection, dataset)
+        table_obstacle = in_place.find_obstacle(connection, dataset) if is_ordinary else "it is not an ordinary table"
+    if table_obstacle:
+        return obstacles | dict.fromkeys(fitting_moves.values(), f"{dataset.table} does not qualify: {table_obstacle}")
+    unit_obstacles = _find_unit_obstacles(stores, dataset, list(fitting_moves), now)
+    return obstacles | {fitting_moves[unit]: obstacle for unit, obstacle in unit_obstacles.items()}
 
 
 def _is_ordinary_table(connection: Connection, dataset: Dataset) -> bool:

@@ -21,6 +21,7 @@ from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.moves import LateRows, hold_back_expiries, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
+from tiering.lifecycle.planning.expiry_time import read_expiry_reference
 from tiering.lifecycle.planning.hot_survey import PARTITIONS_AT_ONCE, HotSurvey, query_existing_tables, survey_hot_table
 from tiering.lifecycle.planning.row_survey import (
     count_undated_rows,
@@ -300,7 +301,9 @@ def plan_dataset(
     """
     residences, newest = survey_dataset(stores, dataset, is_routine=is_routine, now=now)
     pins = read_active_pins(stores, dataset, now)
-    plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins, late_rows)
+    kinds = transitions or tuple(Transition)
+    until = read_expiry_reference(stores, dataset, residences, newest, now)
+    plan = plan_moves(dataset, residences, newest, now, kinds, pins, late_rows, expires_until=until)
     plan = align_with_family(stores, plan, residences, is_preview=late_rows is LateRows.ASSUME_MERGED)
     if is_routine and not _confirm_expiries(stores, dataset, plan):
         return plan_dataset(stores, dataset, now, transitions, late_rows)
@@ -313,7 +316,7 @@ def _confirm_expiries(stores: Stores, dataset: Dataset, plan: Plan) -> bool:
     The plan measured ages from an estimate of the newest row, which may have been deleted.
     """
     ends = [move.unit.end for move in plan.moves if move.transition is Transition.EXPIRE]
-    if not ends or dataset.form is not Form.TABLE or dataset.policy.retention is None:
+    if not ends or dataset.form is not Form.TABLE or dataset.ages_by_calendar or dataset.policy.retention is None:
         return True
     return confirm_time_reached(stores, dataset.root, due_time(max(ends), dataset.policy.retention))
 

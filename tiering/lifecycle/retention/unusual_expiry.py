@@ -78,7 +78,7 @@ def review_plan(stores: Stores, plan: Plan) -> None:
         reason = reason or _overdue_arrival_reason(connection, dataset, moves, expired_begins, plan.now)
         retention = _refresh_retention(connection, dataset, server_now)
         current = dataset.policy.retention
-        due_until = subtract_span(plan.reference or plan.now, retention.usual) if retention.usual else None
+        due_until = subtract_span(plan.expiry_reference or plan.now, retention.usual) if retention.usual else None
         if retention.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
             reason = f"its retention was shortened from {retention.usual or 'unlimited'} to {current}"
             if retention.shorter != current:

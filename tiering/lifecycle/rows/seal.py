@@ -23,6 +23,7 @@ from tiering.lifecycle.schema.table_layout import require_batches_movable
 from tiering.model import State, Transition
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.text import plural
+from tiering.stores.ledger.move_details import DirectExportDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.takeover import mark_undone
 from tiering.stores.postgres import partitions, times
@@ -80,7 +81,8 @@ def seal_rows(
     if linked_rows.tied and not context.dataset.move_when:
         _report_tied_rows(context, linked_rows, is_whole_unit=is_empty and is_complete)
     if not is_empty:
-        return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
+        details = DirectExportDetails(is_batched=True)
+        return context.advance_and_commit(State.SEALED, source=table, bytes_before=size, details=details)
     if not is_complete:
         cause = (
             f"the rows of this time range in {context.dataset.table} are locked by a long transaction, or a trigger "

@@ -20,6 +20,7 @@ from tiering.lifecycle.plan.steps import MoveGroup, group_moves
 from tiering.lifecycle.planning import table_search
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.retention.confirmed_date import advance_confirmed_time
 from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.lifecycle.space.budget import begin_wave, record_wait
 from tiering.lifecycle.steps import run_group
@@ -78,6 +79,7 @@ def _install_and_resume(stores: Stores, dataset: Dataset, now: datetime, owner: 
     install.install_dataset(stores, dataset)
     install.prepare_units(stores, dataset, now)
     unusual_expiry.record_retention(stores, dataset)
+    advance_confirmed_time(stores, dataset)
     lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
 
 

@@ -19,6 +19,7 @@ from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
+from tiering.lifecycle.planning.expiry_time import read_expiry_reference
 from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.schema.value_changes import require_not_replaced
@@ -92,7 +93,7 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
     residences, newest = survey_dataset(stores, dataset)
     held_begins = {residence.unit.begin for residence in residences if residence.hold}
     pins = read_active_pins(stores, dataset, now)
-    policy = _PlannerInputs(dataset, now, newest, pins)
+    policy = _PlannerInputs(dataset, now, newest, pins, read_expiry_reference(stores, dataset, residences, newest, now))
     return [_describe_undo(stores, policy, plan, plan.present.unit.begin in held_begins) for plan in plans]
 
 
@@ -104,10 +105,11 @@ class _PlannerInputs:
     now: datetime
     newest: datetime | None
     pins: ActivePins
+    expires_until: datetime | None
 
     def would_expire(self, unit: Unit) -> bool:
         retention = self.dataset.policy.retention
-        return bool(retention and self.newest and unit.end <= subtract_span(min(self.now, self.newest), retention))
+        return bool(retention and self.expires_until and unit.end <= subtract_span(self.expires_until, retention))
 
     def would_repeat_move(self, plan: UndoPlan) -> bool:
         transition = plan.move.final_transition
@@ -231,7 +233,8 @@ def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str,
     if not moves:
         return 0
     residences, newest = survey_dataset(stores, dataset)
-    policy = _PlannerInputs(dataset, now, newest, read_active_pins(stores, dataset, now))
+    until = read_expiry_reference(stores, dataset, residences, newest, now)
+    policy = _PlannerInputs(dataset, now, newest, read_active_pins(stores, dataset, now), until)
     live_begins = {residence.unit.begin for residence in residences if residence.tier is not Tier.EXPIRED}
     moves = [move for move in moves if move.unit.begin in live_begins and not policy.would_expire(move.unit)]
     for move in moves:

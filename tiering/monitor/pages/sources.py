@@ -18,7 +18,7 @@ from tiering import errors
 from tiering.context import load_policies
 from tiering.lifecycle.integrity import newest_by_unit
 from tiering.lifecycle.plan import plan_moves
-from tiering.lifecycle.planning import read_active_pins, require_dataset, survey_dataset
+from tiering.lifecycle.planning import read_active_pins, read_expiry_reference, require_dataset, survey_dataset
 from tiering.lifecycle.space import read_usage
 from tiering.model import Move, Prices, Residence, Stay
 from tiering.model.space import SpaceUsage
@@ -165,7 +165,9 @@ class PageSources:
         stores = self._stores()
         dataset = require_dataset(stores, name)
         residences, newest = survey_dataset(stores, dataset, is_routine=True)
-        plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
+        until = read_expiry_reference(stores, dataset, residences, newest, now)
+        pins = read_active_pins(stores, dataset, now)
+        plan = plan_moves(dataset, residences, newest, now, pins=pins, expires_until=until)
         moves = {move.unit.begin: move for move in plan.moves}
         stays = {stay.unit.begin: stay for stay in plan.stays}
         results = newest_by_unit(stores.warm, name)

@@ -166,6 +166,10 @@ ALERTS = (
     AlertRule("MovesPaused", "dataset_obstacles", 0.0, 0, AlertSeverity.WARNING,
           "A change to a table prevents Tiering from moving or expiring its rows.",
           "To see the cause and how to fix it, run `tiering doctor`. Queries are not affected.", repeat_seconds=WEEK),
+    AlertRule("RetentionOverdue", "retention_overdue", 0.0, 0, AlertSeverity.WARNING,
+          "Rows are past their retention by the calendar, but do not expire.",
+          "Run `tiering doctor`. It says whether the policy file lacks `defaults: 0.9`, or the date is not confirmed.",
+          repeat_seconds=WEEK),
     # The delay lets a flow retry its task, between whose attempts no process works on the operation.
     AlertRule("WorkUnfinished", "unfinished_operations", 0.0, 300, AlertSeverity.WARNING,
           "An update, delete, conversion, erasure or untier stopped halfway, and will not finish by itself.",

@@ -102,8 +102,8 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
     reached = stages.copy()
     due_before = dict.fromkeys(LifecycleStage, 0)
     for at in times:
-        # As in the planner, a dataset that gets no new rows does not age.
-        reference = at if len(arrivals) else min(now, data_map.newest or data_map.span[1])
+        # As in the planner, a dataset that gets no new rows ages only by the calendar.
+        reference = at if len(arrivals) or dataset.ages_by_calendar else min(now, data_map.newest or data_map.span[1])
         for stage, age in ages if at > now else ():
             due = by_end[
                 due_before[stage] : sorted_ends.searchsorted(unix_time(subtract_span(reference, age)), "right")

@@ -86,6 +86,7 @@ METRICS = (
         "run_crashed", "count", "deployment", "1 if a flow run has crashed, and no later one has completed."
     ),
     MetricDefinition("dataset_obstacles", "count", "dataset", "Obstacles that pause the moves of a table."),
+    MetricDefinition("retention_overdue", "count", "dataset", "1 if rows are past their retention, but do not expire."),
     MetricDefinition("unfinished_operations", "count", "dataset", "Operations on a dataset that stopped halfway."),
     MetricDefinition("dataset_quarantines", "count", "dataset", "Quarantined units of a dataset that has any."),
     MetricDefinition(

@@ -53,7 +53,8 @@ class RecentRuns:
 class DatasetProgress:
     """The input for detecting stalled moves: where a dataset's time ranges are, and when each last moved.
 
-    `moved_at` is keyed by the kind of move, and then by the start of the time range.
+    `moved_at` is keyed by the kind of move, and then by the start of the time range. With calendar ages,
+    `confirmed_until` is the time up to which rows may expire.
     """
 
     dataset: Dataset
@@ -61,6 +62,7 @@ class DatasetProgress:
     newest: datetime
     moved_at: Mapping[Transition, Mapping[datetime, datetime]] = field(default_factory=dict)
     pins: ActivePins = NO_PINS
+    confirmed_until: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +129,10 @@ def _due_by_flow(
 ) -> dict[Transition, list[Residence]]:
     by_begin = {residence.unit.begin: residence for residence in residences}
     due: dict[Transition, list[Residence]] = {}
-    for move in plan_moves(progress.dataset, residences, newest, at, pins=progress.pins).moves:
+    plan = plan_moves(
+        progress.dataset, residences, newest, at, pins=progress.pins, expires_until=progress.confirmed_until
+    )
+    for move in plan.moves:
         transition = move.transition
         if transition is Transition.HOT_TO_WARM and progress.dataset.policy.skips_warm:
             transition = Transition.WARM_TO_COLD
@@ -138,7 +143,7 @@ def _due_by_flow(
 def _newest_at(progress: DatasetProgress, at: datetime) -> datetime | None:
     """Estimate the timestamp that a dataset's newest row had at the earlier moment `at`.
 
-    The policy's ages are counted from the newest row, so no data becomes due to move while no new rows arrive.
+    Where ages are counted from the newest row, no data becomes due to move while no new rows arrive.
     """
     if progress.newest <= at:
         return progress.newest

@@ -179,6 +179,8 @@ class DirectExportDetails(DetailsRecord):
     """When the move was cancelled because the chunks or rows had changed."""
     is_oversized: bool = False
     """Whether the move was cancelled because its rows are too many for one transaction."""
+    is_batched: bool = False
+    """Whether the rows were taken from the table in batches instead."""
 
 
 class DocumentDetails(DetailsRecord):
