@@ -196,6 +196,17 @@ def test_one_run_does_every_kind_of_work_in_order(project):
 
 
 @slow
+def test_daily_runs_compact_once_a_week(project):
+    project.write_policy(unit="7d")
+    assert project.run("--yes", at="2024-02-20T00:00Z")["compacted"]
+    next_week = project.run(at="2024-02-27T00:00Z")
+    assert (bool(next_week["work"]), next_week["compacted"]) == (True, [])
+    project.sql("UPDATE tiering.joined SET made_at = made_at - interval '7 days'")
+    assert project.run(at="2024-02-27T00:00Z")["compacted"]
+    project.assert_same_rows()
+
+
+@slow
 def test_a_run_that_is_out_of_time_leaves_whole_families_and_the_next_one_continues(project):
     project.write_policy(unit="1d")
     project.run("--yes", at="2024-01-01T00:00Z")

@@ -96,9 +96,9 @@ def run(
     """Move old rows now, and do all other work that is due.
 
     The command moves old and late rows, deletes the rows that are past their retention, deletes the copies that are no
-    longer needed for undo, and combines small files. It does not need Prefect, and installs whatever is missing. The
-    first time, it shows its plan and asks you. If no store is set, it offers to keep the moved rows in the directory
-    `lake`.
+    longer needed for undo, and once a week combines small files. It does not need Prefect, and installs whatever is
+    missing. The first time, it shows its plan and asks you. If no store is set, it offers to keep the moved rows in the
+    directory `lake`.
 
     To do only one kind of work, name it. `to-cold` moves old rows to Parquet files in the lake. `hot-to-warm` moves old
     rows to separate database tables (the warm tier), and `compress` compresses those tables. `merge` moves rows that

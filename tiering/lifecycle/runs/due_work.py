@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from tiering import errors
 from tiering.lifecycle.maintenance.compact import CompactionResult, compact_dataset
@@ -17,6 +17,7 @@ from tiering.lifecycle.sweep.api import run_sweep
 from tiering.lifecycle.sweep.run import SweepResult
 from tiering.model import Dataset, Transition
 from tiering.policy.kinds import applies_to
+from tiering.stores.ledger.compacted import was_compacted_within
 from tiering.stores.opening import Stores
 
 MOVE_STAGES = {
@@ -27,6 +28,9 @@ MOVE_STAGES = {
     "expire": Transition.EXPIRE,
 }
 """The flows that move data, in order. The first one also merges late rows."""
+
+COMPACTION_INTERVAL = timedelta(days=7)
+"""As in the default schedule. Each compaction rewrites the newest combined file, and the old one is kept for weeks."""
 
 RunMoves = Callable[[Sequence[Dataset], Sequence[Transition]], DueMovesResult]
 
@@ -108,6 +112,9 @@ def _compact(
         if not applies_to("compact", dataset):
             continue
         try:
+            with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
+                if was_compacted_within(connection, dataset.name, COMPACTION_INTERVAL):
+                    continue
             if not is_time_up():
                 result.compacted += compact_dataset(stores, dataset, actor, is_time_up=is_time_up)
         except errors.TieringError as exc:

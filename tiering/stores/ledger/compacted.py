@@ -9,7 +9,7 @@ compacted file from S3. The functions run in the caller's transaction.
 from __future__ import annotations
 
 from dataclasses import astuple, dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from psycopg2.extensions import connection as Connection
 
@@ -43,6 +43,12 @@ def list_compacted(connection: Connection, dataset: str) -> list[CompactedFile]:
         (dataset,),
     )
     return [CompactedFile(*(*row, tuple(parts))) for *row, parts in rows]
+
+
+def was_compacted_within(connection: Connection, dataset: str, period: timedelta) -> bool:
+    """Return whether one of a dataset's compacted files was written within this period, by the database's clock."""
+    statement = "SELECT FROM tiering.joined WHERE dataset = %s AND made_at > now() - %s LIMIT 1"
+    return bool(fetch(connection, statement, (dataset, period)))
 
 
 def put_compacted(connection: Connection, file: CompactedFile) -> None:
