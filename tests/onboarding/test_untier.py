@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.hints.following import CHILD_ENTRY, TABLE, TwinTable
 from tests.onboarding.shops import keep_one_month, open_events, open_orders
 from tests.support import undone
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import FAMILY
 from tiering import errors
@@ -155,3 +157,27 @@ def test_bad_requests_keep_nothing(shop):
     for words in ("items", "nothing", "orders --from soon", "orders --from 2025-02-01 --to 2025-01-01"):
         assert shop.tiering("untier", *words.split()).code == 2, words
     assert shop.sql("TABLE tiering.kept_hot") == []
+
+
+@slow
+def test_a_table_that_was_untiered_follows_its_new_parent(fresh_settings, tmp_path):
+    child = "CREATE TABLE child (id int PRIMARY KEY, t_id int REFERENCES t, at timestamptz NOT NULL);"
+    entry = "  child: {class: shop, table: Shop.child, time_column: at, key: [id], unit: 1mo}\n"
+    site = TwinTable.configured(without_mongo(fresh_settings), tmp_path)
+    site.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
+    site.both(TABLE.format(key="PRIMARY KEY (id)", partitions=""))
+    site.both(f"{child} INSERT INTO child SELECT id, id, at FROM t")
+    site.policy = TwinTable.policy.partition("  t:")[0] + entry
+    site.set_policy()
+    site.ok("install")
+    site.move("child", "hot-to-warm")
+    site.ok("untier", "child")
+
+    site.policy = TwinTable.policy + CHILD_ENTRY
+    site.set_policy()
+    site.ok("install")
+    site.tier()
+
+    assert site.sql("SELECT count(*) FROM hot.child_late") == [(0,)]
+    assert site.sql("SELECT tier FROM tiering.unit WHERE dataset = 'child' ORDER BY begin_at") == [("cold",), ("warm",)]
+    site.assert_returns("child")

@@ -35,7 +35,7 @@ from tiering.stores.opening import Stores
 
 def begin_moves(stores: Stores, plan: Plan) -> list[int]:
     """Save a plan's moves in Tiering's metadata tables, and return their IDs. Calling it again returns the same IDs."""
-    move_ids = stores.ledger.open_moves(plan, stores.policies.version)
+    move_ids = stores.ledger.open_moves(plan, stores.policies)
     unusual_expiry.review_plan(stores, plan)
     return move_ids
 

@@ -387,7 +387,7 @@ def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime
             units = set(map(_parse_unit, dataset_rows))
             plan = plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD])
             plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit in units))
-            open_moves += zip(plan.moves, stores.ledger.open_moves(plan, stores.policies.version), strict=True)
+            open_moves += zip(plan.moves, stores.ledger.open_moves(plan, stores.policies), strict=True)
     return open_moves
 
 

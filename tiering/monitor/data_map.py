@@ -68,7 +68,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
                     holds=select_holds(connection, stores.policies, dataset, holds).holds,
                     quarantined=tuple(move.unit.begin for move in quarantined if move.unit.dataset == name),
                     when_hot=size_when_hot(connection, name),
-                    kept=kept_ranges(connection, name),
+                    kept=kept_ranges(connection, dataset.root.name),
                     problem=failure.cause if failure and not is_unused else "",
                     conflict_count=read_conflict_count(connection, name) if dataset.hot == "mongodb" else 0,
                     moved_at=last_moved_at(connection, name),

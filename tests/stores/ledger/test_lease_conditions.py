@@ -8,6 +8,7 @@ from tests.stores.ledger.rows import EARLIER, FOREIGN, LATER, NEIGHBOURS, UNIT
 from tests.support.builders import NOW
 from tiering import errors
 from tiering.model import Move, Plan, State, Transition
+from tiering.policy.parser import parse_policies
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger import definitions, holds, kept_ranges, read_copies, takeover, units
@@ -198,12 +199,12 @@ def test_a_unit_gets_no_second_read_copy(ledger, database):
 
 def test_an_untier_waits_for_a_scheduler_and_stops_the_next(ledger, database):
     keep = (kept_ranges.set_range_kept, "events", UNIT.begin, UNIT.end)
-    with database.uncommitted(kept_ranges.require_not_kept, PLAN):
+    with database.uncommitted(kept_ranges.require_not_kept, PLAN, "events"):
         assert database.is_blocked(*keep, is_kept=True)
     database.call(*keep, is_kept=True)
     database.call(kept_ranges.set_range_kept, "orders", UNIT.begin, UNIT.end, is_kept=False)
     with pytest.raises(errors.PermanentError, match="untiered"):
-        ledger.open_moves(PLAN, "")
+        ledger.open_moves(PLAN, parse_policies("datasets: {}", "test"))
     assert not ledger.has_moves("events")
 
 

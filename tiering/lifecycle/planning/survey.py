@@ -200,7 +200,7 @@ def _join_ledger(
         records = list_unit_records(connection, dataset.name)
         leases = lease_owners(connection, dataset.name) if open_moves else {}
         copies = read_copy_expiries(connection, dataset.name)
-        kept = kept_ranges(connection, dataset.name)
+        kept = kept_ranges(connection, dataset.root.name)
         backup_times = backup_rows.newest_backup_times(connection) if dataset.wait_for_backup else {}
     if any(record.tier is Tier.EXPIRED and record.unit.begin in late for record in records):
         # The location of an expired unit is that of its trash, as long as there is any.

@@ -172,7 +172,7 @@ def _join_expiry(
     if unit is None or unit.tier is Tier.EXPIRED or unit.unit.end > context.unit.end:
         return None
     move = Move(unit.unit, Transition.EXPIRE, unit.row_count, unit.size_bytes, None)
-    require_not_kept(connection, Plan(relative.name, context.now, None, (move,), ()))
+    require_not_kept(connection, Plan(relative.name, context.now, None, (move,), ()), relative.root.name)
     move_id = stores.ledger.open_move(connection, move, stores.policies.version)
     take_leases(connection, unit.unit, [move_id], "expire")
     record = lock_move(connection, move_id)

@@ -130,7 +130,7 @@ def require_disk_budget(stores: Stores, operation: str, record: UnitRecord, *, i
 
 
 def _open_moves(stores: Stores, plan: Plan) -> dict[Move, int]:
-    move_ids = stores.ledger.open_moves(plan, stores.policies.version)
+    move_ids = stores.ledger.open_moves(plan, stores.policies)
     unusual_expiry.review_plan(stores, plan)
     return dict(zip(plan.moves, move_ids, strict=True))
 

@@ -202,7 +202,7 @@ def resume_tiering(
 def list_kept_ranges(stores: Stores, dataset: Dataset) -> list[tuple[datetime, datetime]]:
     """List the time ranges of a dataset that `tiering untier` has marked to be kept in the hot tier."""
     with stores.warm.transaction("list kept ranges of", dataset.name, read_only=True) as connection:
-        return kept_ranges(connection, dataset.name)
+        return kept_ranges(connection, dataset.root.name)
 
 
 def _effects_of(dataset: Dataset) -> UntierEffects:

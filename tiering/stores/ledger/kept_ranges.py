@@ -1,5 +1,8 @@
 """Record the time ranges that `tiering untier` has moved back to the application's table, and that must stay there.
 
+A child table follows the ranges of its topmost parent. Its own ranges may date from before it became a child, and would
+strand the rows that have left with their parents.
+
 The functions run in the caller's transaction.
 """
 
@@ -49,13 +52,14 @@ def set_range_kept(connection: Connection, dataset: str, begin: datetime, end: d
     execute(connection, f"UPDATE tiering.kept_hot SET ranges = {change} WHERE dataset = %s", (begin, end, dataset))
 
 
-def require_not_kept(connection: Connection, plan: Plan) -> None:
+def require_not_kept(connection: Connection, plan: Plan, root: str) -> None:
     """Raise PermanentError if the plan would move a time range that `tiering untier` keeps in the hot tier.
 
-    The kept ranges are locked against changes until the transaction ends.
+    `root` is the plan's dataset, or its topmost parent. The kept ranges are locked against changes until the
+    transaction ends.
     """
-    take_advisory_lock(connection, Lock.KEPT_RANGES.format(plan.dataset), shared=True)
-    ranges = kept_ranges(connection, plan.dataset)
+    take_advisory_lock(connection, Lock.KEPT_RANGES.format(root), shared=True)
+    ranges = kept_ranges(connection, root)
     for move in plan.moves:
         if overlaps_any(move.unit.begin, move.unit.end, ranges):
             cause = "this time range was untiered (moved back into its table) after this run was planned"

@@ -19,7 +19,7 @@ from typing import Any, Unpack
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Move, Plan, State, StorageClass, Tier, Transition, Unit
+from tiering.model import Move, Plan, Policies, State, StorageClass, Tier, Transition, Unit
 from tiering.model.holds import Hold
 from tiering.stores.advisory_locks import LEASE_SPACE, Lock
 from tiering.stores.ledger.holds import list_holds
@@ -72,16 +72,17 @@ class Ledger:
 
     # -- moves ---------------------------------------------------------------------------------------------
 
-    def open_moves(self, plan: Plan, policy_version: str) -> list[int]:
+    def open_moves(self, plan: Plan, policies: Policies) -> list[int]:
         """Record a plan's moves in the state PLANNED, and return their IDs in the order of the plan.
 
         Repeated and concurrent calls are safe. A time range has at most one unfinished move, so a second caller gets
         the ID of the existing move. If another run has already completed the move, that move's ID is returned, and
         running it changes nothing.
         """
+        dataset = policies.dataset(plan.dataset)
         with self.database.transaction("record moves of", plan.dataset) as connection:
-            require_not_kept(connection, plan)
-            return [self.open_move(connection, move, policy_version) for move in plan.moves]
+            require_not_kept(connection, plan, dataset.root.name if dataset else plan.dataset)
+            return [self.open_move(connection, move, policies.version) for move in plan.moves]
 
     def open_move(self, connection: Connection, move: Move, policy_version: str) -> int:
         """Record one move as PLANNED in the caller's transaction, and return its ID or that of the existing move."""
