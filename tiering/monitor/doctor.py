@@ -41,6 +41,7 @@ from tiering.model.servers import BucketFacts
 from tiering.monitor.backup_trial import with_backup_trial
 from tiering.monitor.buckets import check_capabilities
 from tiering.monitor.catalogs import check_catalogs
+from tiering.monitor.linked_rows import check_linked_rows
 from tiering.monitor.orchestration import SECRETS, examine_prefect
 from tiering.monitor.overdue_rows import check_overdue_rows
 from tiering.monitor.ownership import check_only_copy, check_owner, describe_uncompared
@@ -123,6 +124,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             for dataset in datasets:
                 yield from _run_check(f"live.{dataset.name}", partial(check_readers, stores, dataset))
+                yield from _run_check(dataset.hot_table, partial(check_linked_rows, stores, dataset))
         if stores.hot_documents.is_configured:
             datasets = [
                 dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is Form.DOCUMENTS

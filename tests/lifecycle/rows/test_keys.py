@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.hints.following import remedies_of
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import EVENTS, PARENT_AND_CHILD
 
@@ -127,7 +128,10 @@ def test_rows_that_refer_to_each_other_move_together_or_stay(open_shop):
                           follows = CASE WHEN id <= 300 THEN 301 - id WHEN id = 605 THEN 1 WHEN id = 310 THEN 500 END;
         UPDATE items SET exchanged_in = CASE id WHEN 1 THEN 320 WHEN 4 THEN 370 END"""
     shop = open_shop(PARENT_AND_CHILD, links, months=2)
+    assert "DROP CONSTRAINT" not in remedies_of(shop, "table")
     shop.move("orders", "hot-to-warm", "warm-to-cold")
+    advised = re.findall(r'DROP CONSTRAINT "(\w+)"', remedies_of(shop, "table"))
+    assert sorted(advised) == ["items_exchanged_in_fkey", "orders_follows_fkey"]  # `last_item` keeps no row
     assert shop.own("SELECT array_agg(id ORDER BY id) FROM orders WHERE id <= 600") == [([1, 300, 310, 320, 500],)]
     assert shop.sql("SELECT DISTINCT tier FROM tiering.unit") == [("cold",)]
     shop.assert_same_answer(*PARENT_AND_CHILD)

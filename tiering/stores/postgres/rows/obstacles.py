@@ -47,7 +47,7 @@ def _reference_obstacles(connection: Connection, dataset: Dataset) -> Iterator[O
         cause = (
             f"rows of {dataset.table} that are connected by {names} are not moved unless they are all in one time range"
         )
-        yield Obstacle(cause, f"To move those rows too, run {drop_constraints_hint(keys)}.", False)
+        yield Obstacle(cause, "If that keeps rows from moving, `tiering doctor` names the constraints to drop.", False)
 
 
 def _inner_key_obstacles(connection: Connection, table: str, key: catalog.ForeignKey) -> Iterator[Obstacle]:
