@@ -41,6 +41,10 @@ def delete(
         int | None,
         typer.Option("--max-rows", min=0, help="Refuse to delete anything if more than this number of rows match."),
     ] = None,
+    with_children: Annotated[
+        bool,
+        typer.Option("--with-children", help="Delete a row's child rows even if a row with the same key remains."),
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation on a terminal.")] = False,
     at: At = None,
     as_json: Json = False,
@@ -71,7 +75,9 @@ def delete(
         condition = build_condition(stores, target, where, now, read_sql_settings(stores.hot, stores.warm))
         try:
             with output.progress(f"search {dataset}"):
-                selection = api.select_matching_rows(condition, None if dry_run else rows_max)
+                selection = api.select_matching_rows(
+                    condition, None if dry_run else rows_max, with_children=with_children
+                )
         except TooManyRows as refusal:
             # Scripts read a result here too. The search has stopped at the first row too many.
             output.emit(_result_document(Deleted(dataset, (rows_max or 0) + 1, ()), dry_run=True), as_json)

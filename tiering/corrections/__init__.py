@@ -5,6 +5,7 @@ documents.py.
 
 - condition.py finds the keys of the rows that a SQL condition selects.
 - children.py also deletes the rows of child tables.
+- surviving_parents.py refuses a delete that would take the child rows of a row that survives.
 - undo.py restores deleted rows.
 - updates/ changes rows in the same steps as a delete.
 - tenants/ deletes rows on a schedule, according to each tenant's retention period.

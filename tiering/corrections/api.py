@@ -19,6 +19,7 @@ from tiering.corrections import plan
 from tiering.corrections.children import delete_children, require_whole_family
 from tiering.corrections.condition import RowCondition
 from tiering.corrections.plan import Deleted, KeyFinder
+from tiering.corrections.surviving_parents import require_no_surviving_parent
 from tiering.corrections.unfinished import close_deletes, running_delete
 from tiering.corrections.unit import delete_from_unit, deletion_effects_of
 from tiering.hooks.loader import load_platform
@@ -134,11 +135,18 @@ def select_rows(
     return selection
 
 
-def select_matching_rows(condition: RowCondition, rows_max: int | None = None) -> SelectedRows:
-    """Find the rows that satisfy a SQL condition, for a delete. Raise TooManyRows as soon as more than `rows_max` are
-    found.
+def select_matching_rows(
+    condition: RowCondition, rows_max: int | None = None, *, with_children: bool = False
+) -> SelectedRows:
+    """Find the rows that satisfy a SQL condition, for a delete.
+
+    Raises:
+        TooManyRows: More than `rows_max` rows were found.
+        PermanentError: A row that survives would lose its child rows, and `with_children` is not set.
     """
     selection = select_rows(condition.stores, condition.dataset, partial(condition.find_keys, rows_max=rows_max))
+    if not with_children:
+        require_no_surviving_parent(condition.stores, condition.dataset, selection.keys, condition.now)
     # A later round only keeps keys that were selected here, so rows that are inserted meanwhile must not stop it.
     return replace(selection, find=condition.find_keys, identity=condition.text.strip())
 

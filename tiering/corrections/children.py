@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Set
 from dataclasses import replace
+from datetime import datetime
 
 from tiering import errors
 from tiering.corrections import plan
@@ -81,7 +82,9 @@ def delete_children(request: CorrectionRequest, parents: UnitSelection, span: pl
         child_request = replace(request, dataset=child)
         unit = replace(parents.unit, dataset=child.name)
         hot_count = _count_unmoved_children(request, child, parents)
-        keys = _find_child_keys(request, child, parents.keys, span) if hot_count is None else set()
+        keys = set[bytes]()
+        if hot_count is None:
+            keys = find_child_keys(request.stores, request.dataset, child, parents.keys, span, request.now)
         record = request.stores.ledger.unit(child.name, unit.begin)
         versions = deletion_effects_of(child).hash_row_versions(child_request, unit, keys)
         # The parents may have been selected hours ago. One that was corrected since stays, and so must its children.
@@ -119,15 +122,16 @@ def _are_unchanged(request: CorrectionRequest, parents: UnitSelection) -> bool:
     return versions == parents.versions and is_same_copy(record, parents.record)
 
 
-def _find_child_keys(request: CorrectionRequest, child: Dataset, root_keys: Set[bytes], span: plan.Span) -> set[bytes]:
-    """Return the keys of the child rows that belong to `root_keys`, by joining the tables across all tiers."""
-    stores = request.stores
+def find_child_keys(
+    stores: Stores, ancestor: Dataset, child: Dataset, ancestor_keys: Set[bytes], span: plan.Span, now: datetime
+) -> set[bytes]:
+    """Return the keys of the child rows that belong to `ancestor_keys`, by joining the tables across all tiers."""
     joins = f"{CHUNK_TABLE} AS {quote_identifier(child.name)}"
     bounds = [span_condition(child, span)]
     same_times = []
     member = child
     with stores.hot.transaction("find parent of", child.name, read_only=True) as connection:
-        while parent := member.parent:
+        while member.name != ancestor.name and (parent := member.parent):
             key = foreign_key(connection, member)
             refers = columns_equal(member.name, key.columns, parent.name, key.referenced)
             joins += f" JOIN {quote_identifier(parent.name)} ON {refers.as_string(connection)}"
@@ -135,17 +139,18 @@ def _find_child_keys(request: CorrectionRequest, child: Dataset, root_keys: Set[
             same_times.append(same_time.as_string(connection))
             bounds.append(span_condition(parent, span))
             member = parent
-    root_values = key_expressions(stores, request.dataset)
+    ancestor_values = key_expressions(stores, ancestor)
     # The times tell apart parents whose key was used again. In the join, they would mislead the planner's estimates.
-    values = [" AND ".join(same_times), *root_values, *key_expressions(stores, child)]
+    values = [" AND ".join(same_times), *ancestor_values, *key_expressions(stores, child)]
     statement = f"SELECT {', '.join(values)} FROM {joins} WHERE {' AND '.join(bounds)}"
     keys = []
-    for chunk in query_by_chunks(stores, child, statement, QueryOptions(request.now, log.warning)):
+    for chunk in query_by_chunks(stores, child, statement, QueryOptions(now, log.warning)):
         for batch in chunk.to_batches():
             has_same_time, *columns = batch.columns
-            root_lines = encode_keys(columns[: len(root_values)])
-            child_lines = encode_keys(columns[len(root_values) :])
-            for is_own, root_key, child_key in zip(has_same_time.to_pylist(), root_lines, child_lines, strict=True):
-                if is_own == "t" and root_key in root_keys:
+            ancestor_lines = encode_keys(columns[: len(ancestor_values)])
+            child_lines = encode_keys(columns[len(ancestor_values) :])
+            are_own = has_same_time.to_pylist()
+            for is_own, ancestor_key, child_key in zip(are_own, ancestor_lines, child_lines, strict=True):
+                if is_own == "t" and ancestor_key in ancestor_keys:
                     keys.append(child_key)
     return set(number_duplicates(keys) if child.append_only else keys)

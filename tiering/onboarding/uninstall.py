@@ -163,8 +163,13 @@ def _describe_tiered_rows(stores: Stores, name: str) -> Iterator[str]:
         foreign_names = _find_foreign_names(stores, database, [name])
         for table in _in_transaction(database, partitions.existing_relations, tables):
             if table not in foreign_names and _in_transaction(database, partitions.has_rows, table):
-                orphans = " Delete the rows whose parent rows have expired." if table in late else ""
-                yield f"{name} has rows in {table}. {remedy}{orphans}"
+                if dataset and _in_transaction(stores.hot, installed.has_withheld_rows, dataset.root):
+                    advice = f"To list, correct or drop the rows that were withheld, run `tiering withheld {name}`."
+                elif table in late:
+                    advice = f"{remedy} Delete the rows whose parent rows have expired."
+                else:
+                    advice = remedy
+                yield f"{name} has rows in {table}. {advice}"
 
 
 def _dataset_names(stores: Stores) -> list[str]:

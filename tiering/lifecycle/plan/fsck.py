@@ -124,7 +124,9 @@ FSCK_REMEDIES: dict[FindingCode, str] = {
     ),
     FindingCode.MISSING_METADATA: "Restore the lake from a backup, or run `tiering reconcile`.",
     FindingCode.REUSED_KEY: (
-        "Both rows are kept. Change or delete the newer one in your table, or remove one with "
+        "Both rows are kept. If they are the same row with different times, give the newer one the older one's exact "
+        "time: `UPDATE TABLE SET TIME_COLUMN = 'OLD_TIME' WHERE CONDITION`. It then replaces the older row, and keeps "
+        "any child rows. Otherwise, change or delete the newer one in your table, or remove one with "
         "`tiering delete DATASET --where CONDITION`. The condition must select only one of the two rows: "
         "see docs/runbooks/quarantine.md."
     ),

@@ -23,7 +23,7 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import constraints, sealed
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key
-from tiering.stores.postgres.rows.transfer import ctid_condition
+from tiering.stores.postgres.rows.transfer import ctid_condition, same_row_hint
 from tiering.stores.postgres.time_settings import use_times
 
 ALL_ROWS = sql.SQL("true")
@@ -76,6 +76,19 @@ class WaitingRows:
             has_removed_parent = sql.SQL("EXISTS (SELECT FROM {} {} WHERE {})")
             self.remove(child, has_removed_parent.format(trash, sql.Identifier(dataset.name), self._link(child)))
 
+    def require_no_surviving_parent(self, dataset: Dataset, where: sql.Composable) -> None:
+        """Raise PermanentError if removing these rows would take child rows from a row in the application's tables."""
+        if not self.count(dataset, sql.SQL("({}\n) AND {}").format(where, self._has_claimed_child(dataset))):
+            return
+        children = ", ".join(child.name for child in dataset.children)
+        cause = f"your tables have a row with the same key, which would lose the withheld child rows in {children}"
+        repair = f"{same_row_hint(dataset)} Then run `tiering untier {dataset.name}`. " if not dataset.parent else ""
+        hint = (
+            f"{repair}If the child rows belong only to the withheld row, drop them first, with `tiering withheld "
+            f"{dataset.children[0].name} --where CONDITION --drop` and likewise for any other child table."
+        )
+        raise errors.PermanentError("drop withheld rows of", self.unit.name, cause, hint)
+
     def correct(self, dataset: Dataset, assignments: sql.Composable, where: sql.Composable) -> None:
         """Update the waiting rows that match `where`, keeping a copy of their old versions.
 
@@ -104,7 +117,8 @@ class WaitingRows:
         for key in list_action_keys(self.connection, dataset, tiered_tables):
             orphans = key.orphan_condition(dataset.name) + sql.SQL(" AND NOT ") + constraints.is_superseded(dataset)
             if key.on_delete == constraints.CASCADE:
-                self.remove(dataset, sql.SQL("{} AND NOT {}").format(orphans, self._has_lasting_child(dataset)))
+                is_needed = sql.SQL(" OR ").join([self._has_lasting_child(dataset), self._has_claimed_child(dataset)])
+                self.remove(dataset, sql.SQL("{} AND NOT ({})").format(orphans, is_needed))
             elif self.count(dataset, orphans):
                 self._reset_columns(dataset, key, orphans)
 
@@ -131,6 +145,23 @@ class WaitingRows:
             if actions.get(foreign_key(self.connection, child).name) == constraints.CASCADE:
                 where += sql.SQL(" AND ") + self._has_lasting_child(child)
             tests.append(sql.SQL("EXISTS (SELECT {})").format(self._from(child, where)))
+        return sql.SQL("({})").format(sql.SQL(" OR ").join(tests))
+
+    def _has_claimed_child(self, dataset: Dataset) -> sql.Composable:
+        """Return a SQL condition that is true if a descendant of a row also refers to a row in the application's table.
+
+        That happens when the application writes a moved row again.
+        """
+        tests: list[sql.Composable] = [sql.SQL("false")]
+        for child in dataset.children:
+            key = foreign_key(self.connection, child)
+            is_claimed = sql.SQL('{} AND (EXISTS (SELECT FROM {} "Newer" WHERE {}) OR {})').format(
+                self._link(child),
+                identifier(dataset.table),
+                columns_equal("Newer", key.referenced, child.name, key.columns),
+                self._has_claimed_child(child),
+            )
+            tests.append(sql.SQL("EXISTS (SELECT {})").format(self._from(child, is_claimed)))
         return sql.SQL("({})").format(sql.SQL(" OR ").join(tests))
 
     def _count_parentless(self, dataset: Dataset) -> int:

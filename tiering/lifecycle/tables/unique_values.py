@@ -7,6 +7,7 @@ from collections.abc import Callable
 from tiering import errors
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model.text import plural
+from tiering.stores.postgres.rows.transfer import same_row_hint
 from tiering.stores.postgres.unique_indexes import UniqueIndex, count_repeated_values, list_unguarded_indexes
 
 
@@ -29,8 +30,12 @@ def require_unique_values(context: MoveContext, count_conflicts: Callable[[Uniqu
                 f"newly written rows repeat {plural(count, 'value')} of the unique index {index.name} that moved rows "
                 "already use"
             )
+            repair = "Delete"
+            if set(index.parts) == set(context.dataset.table_key):
+                repair = f"{same_row_hint(context.dataset)} Then run `tiering release {context.unit.name}`. "
+                repair += "Otherwise, delete"
             hint = (
-                "To see examples, run `tiering fsck --deep`. Delete one row of each pair with `tiering delete "
+                f"To see examples, run `tiering fsck --deep`. {repair} one row of each pair with `tiering delete "
                 f"{context.dataset.name} --where CONDITION`. A condition on the repeated value alone would delete "
                 f"both rows. To keep both rows instead, run `tiering release {context.unit.name} --force --reason "
                 "TEXT`. See docs/runbooks/quarantine.md."

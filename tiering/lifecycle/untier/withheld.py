@@ -78,6 +78,7 @@ def change_withheld(
     Raises:
         BadArgument: PostgreSQL rejects the SQL.
         HeldError: A time range with matching rows is under legal hold.
+        PermanentError: A row in the application's table would lose its child rows.
     """
     operation = Operation.CHANGE_WITHHELD.verb
     root = dataset.root
@@ -101,6 +102,7 @@ def change_withheld(
                         operation, unit.name, f"this time range is under legal hold: {reason}", LIFT_HOLD_HINT
                     )
                 if assignments is None:
+                    waiting.require_no_surviving_parent(dataset, sql.SQL(where))
                     waiting.remove(dataset, sql.SQL(where))
                 else:
                     waiting.correct(dataset, sql.SQL(assignments), sql.SQL(where))

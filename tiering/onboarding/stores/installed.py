@@ -14,6 +14,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
+from tiering.model import Dataset
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.indexes import is_own
@@ -24,6 +25,7 @@ from tiering.stores.postgres.footprint import restore_search_path
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.ownership import LIVE_FUNCTIONS, SHARED_SCHEMAS, list_foreign_schemas
+from tiering.stores.postgres.rows import sealed
 
 OWN_SCHEMAS = ("tier_trash", "tiering_stage", "tiering")
 
@@ -173,3 +175,12 @@ def drop_collections(collections: Iterable[tuple[MongoDatabase, str]]) -> None:
     """Drop the given (server, name) collections in order."""
     for server, name in collections:
         server.drop(name)
+
+
+def has_withheld_rows(connection: Connection, dataset: Dataset) -> bool:
+    """Return whether the application's table has rejected rows that `tiering untier` tried to move back."""
+    parent = partitions.sealed_parent(dataset.name)
+    if not partitions.relation_exists(connection, parent):
+        return False
+    parts = partitions.list_partitions(connection, dataset, parent)
+    return any(sealed.is_withheld(connection, part.name) for part in parts)

@@ -117,6 +117,12 @@ def select_lines(lines: bytes, places: Iterable[int]) -> bytes:
     return b"".join([rows[place] + b"\n" for place in places])
 
 
+def select_fields(line: bytes, places: Iterable[int]) -> bytes:
+    """Return an encoded line with only the fields at the column indexes in `places`."""
+    fields = line.split(b"\t")
+    return b"\t".join([fields[place] for place in places])
+
+
 def _unescape_cell(text: str | None) -> str | None:
     if text is None or text == _NULL:
         return None

@@ -53,6 +53,15 @@ class TransferTable:
     casts: Mapping[str, ColumnCast]
 
 
+def same_row_hint(dataset: Dataset) -> str:
+    """Return the advice for two versions of a row that have the same key, but different times. It loses no row."""
+    update = f"UPDATE {partitions.regclass(dataset.hot_table)} SET {partitions.quote_name(dataset.time_column)}"
+    return (
+        "If your table has a newer version of the same row, with another time, give it the older version's exact time: "
+        f"`{update} = 'OLD_TIME' WHERE CONDITION`. It then replaces the older version, and keeps any child rows."
+    )
+
+
 def datasets_in_batch(dataset: Dataset) -> tuple[Dataset, ...]:
     """List the datasets whose rows move together when this dataset's rows are moved in batches, parents first.
 
@@ -262,7 +271,10 @@ def move_rows_back(
         # The detail quotes values. It would reach the ledger and the logs, where no erasure can follow it.
         is_shown = exc.diag.constraint_name and not any(part.dataset.subject for part in members)
         cause = ": ".join(filter(None, (exc.diag.message_primary, exc.diag.message_detail if is_shown else "")))
-        raise errors.RowsRefused("return rows to", first.table, cause.removesuffix("."), REFUSAL_HINT) from None
+        hint = REFUSAL_HINT
+        if isinstance(exc, psycopg2.errors.UniqueViolation) and first.dataset.table_key and not first.dataset.parent:
+            hint = f"{same_row_hint(first.dataset)} Otherwise, change the row that now uses the same unique value."
+        raise errors.RowsRefused("return rows to", first.table, cause.removesuffix("."), hint) from None
     if any(mismatches):
         table = members[mismatches.index(True)].table
         cause = f"a trigger changes or skips rows that are inserted: {_insert_trigger_names(connection, table)}"
