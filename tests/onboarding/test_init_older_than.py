@@ -1,10 +1,14 @@
 """`tiering init --older-than`: what it drafts and prints, and what a slip leaves behind."""
 
+import re
+
 import pytest
 import yaml
 
+from tests.hints.following import follow, printed_options, refusal_of
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
+from tiering.context import load_policies
 
 OLDER = ("--older-than", "90d", "--at", NOW)
 
@@ -13,6 +17,7 @@ OLDER = ("--older-than", "90d", "--at", NOW)
 def site(fresh_settings, tmp_path):
     """An installation with an order for each day of the 1,000 days before 2026-05-01, and an item for each order."""
     site = Installation.configured(without_mongo(fresh_settings), tmp_path)
+    (tmp_path / "deployments/policies.yaml").unlink()
     site.sql(
         """CREATE TABLE orders (id int PRIMARY KEY, user_id int, status text, created_at timestamptz NOT NULL);
            CREATE TABLE items (id int PRIMARY KEY, order_id int NOT NULL REFERENCES orders ON DELETE CASCADE);
@@ -63,3 +68,107 @@ def test_another_file_must_be_named_by_the_variable(site):
     assert (
         "`export TIERING_POLICIES='my orders.yaml'`" in site.ok("init", "orders", *OLDER, "--out", "my orders.yaml").err
     )
+
+
+def run_draft(site):
+    """Install the drafted policy, and move what is due."""
+    with (site.directory / ".env").open("a") as file:
+        file.write("TIERING_POLICIES=policies.yaml\n")
+    site.ok("install", "--at", NOW)
+    site.ok("run", "to-cold", "--at", NOW)
+
+
+@pytest.mark.slow
+def test_the_printed_rows_move_with_empty_children(site):
+    site.sql("DELETE FROM orders WHERE created_at < '2026-03-01Z'")
+    for number in range(15):
+        site.sql(f"""CREATE TABLE c{number} (id int PRIMARY KEY, at date, order_id int NOT NULL REFERENCES orders);
+                     CREATE INDEX ON c{number} (order_id)""")
+    site.ok("init", "orders", "--out", "old.yaml")
+    assert not yaml.safe_load((site.directory / "old.yaml").read_text())["datasets"]
+
+    ran = site.ok("init", "orders", *OLDER)
+    assert len(read_draft(site)["datasets"]) == 17
+    assert len((ran.out + ran.err).split()) < 120
+    bound, count = re.search(r"created_at < (\S+) +(\d+)", ran.out).groups()
+    staying = site.sql(f"SELECT id FROM orders WHERE created_at >= '{bound}Z' ORDER BY 1")
+    run_draft(site)
+    assert site.sql("SELECT id FROM orders ORDER BY 1") == staying
+    assert site.count("orders") == len(staying) + int(count)
+
+
+@pytest.mark.parametrize(
+    ("column", "value", "odd_values"),
+    [
+        ("timestamptz", "at", ["'infinity'", "'0044-03-15 BC'", "'0001-01-01Z'", "'9999-12-31Z'", "NULL"]),
+        ("date", "at", ["'-infinity'", "'5000000-01-01'", "'1970-01-01'"]),
+        ("bigint", "extract(epoch FROM at)", ["0", "-1", "-1", "253402300799"]),
+        ("float8", "extract(epoch FROM at)", ["'NaN'", "1e308"]),
+    ],
+)
+def test_placeholders_for_no_time_do_not_block(site, column, value, odd_values):
+    site.sql(f"""CREATE TABLE logs (id int PRIMARY KEY, created_at {column}, valid_until date DEFAULT '5000000-01-01');
+                 INSERT INTO logs SELECT 10 * (1000 - id), {value} FROM (SELECT id, created_at AS at FROM orders) o""")
+    for number, odd_value in enumerate(odd_values, 1):
+        site.sql(f"INSERT INTO logs SELECT 100 * n + {number}, {odd_value} FROM generate_series(1, 70) n")
+    site.ok("init", "logs", *OLDER)
+    assert read_draft(site)["datasets"]["logs"]["time_column"] == "created_at"
+
+
+def test_a_history_row_is_as_old_as_its_history_date(site):
+    site.sql("""CREATE TABLE versions (history_id int PRIMARY KEY, created_at timestamptz NOT NULL,
+                                       history_date timestamptz NOT NULL);
+                INSERT INTO versions SELECT -id, created_at, created_at + '1 h' FROM orders""")
+    site.ok("init", "versions", *OLDER)
+    assert read_draft(site)["datasets"]["versions"]["time_column"] == "history_date"
+
+
+def test_a_chosen_column_can_hold_time_ordered_ids_without_being_the_key(site):
+    site.sql("""CREATE TABLE hits (tenant int, id uuid, PRIMARY KEY (tenant, id));
+                INSERT INTO hits VALUES (1, '018cc251-f400-7000-8000-000000000000')""")
+    site.ok("init", "hits", "--time-column", "id", *OLDER)
+    assert read_draft(site)["datasets"]["hits"]["time_format"] == "uuid7"
+
+
+@pytest.mark.slow
+def test_the_printed_options_accept_a_doubtful_child_and_a_trigger(site):
+    site.sql("""DELETE FROM orders WHERE created_at < '2026-03-01Z';
+                CREATE TABLE refunds (id int PRIMARY KEY, order_id int REFERENCES orders);
+                INSERT INTO refunds SELECT id, id FROM orders;
+                CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+                CREATE TRIGGER audit AFTER DELETE ON items FOR EACH ROW EXECUTE FUNCTION nothing()""")
+    blocked = site.tiering("init", "orders", *OLDER)
+    assert (blocked.code, blocked.out.count("\n- ")) == (3, 2)
+
+    options = [*printed_options(blocked.out, "--child"), *printed_options(blocked.out, "--acknowledge")]
+    site.ok("init", "orders", *OLDER, *options)
+    run_draft(site)
+    assert site.sql("SELECT id FROM refunds ORDER BY 1") == site.sql("SELECT id FROM orders ORDER BY 1")
+    assert site.count("refunds") == 61 > site.sql("SELECT count(*) FROM refunds")[0][0]
+
+
+def test_further_tables_are_added_with_their_own_age(site):
+    for name in "abcd":
+        site.sql(f"CREATE TABLE {name} (id int PRIMARY KEY, at date)")
+    file = site.directory / "policies.yaml"
+    site.ok("init", "orders", *OLDER)
+    site.ok("init", "a", *OLDER)
+    site.ok("init", "b", "--older-than", "1y")
+    file.write_text(file.read_text().replace("retention: never  #", "retention: 2y  #"))
+    site.ok("init", "c", *OLDER)
+    policies = {dataset.name: dataset.policy for dataset in load_policies(file).datasets}
+    rules = {name: (str(policies[name].warm_to_cold), str(policies[name].retention)) for name in "abc"}
+    assert rules == {"a": ("90d", "2y"), "b": ("1y", "None"), "c": ("90d", "None")}
+
+    before = file.read_text()
+    refused = site.tiering("init", "orders", "--older-than", "1y")
+    assert (refused.code, "--force" in refused.err, file.read_text()) == (2, True, before)
+
+
+def test_a_table_ages_by_the_calendar_in_a_policy_of_a_released_form(site):
+    site.sql("CREATE TABLE a (id int PRIMARY KEY, at date); CREATE TABLE b (LIKE a INCLUDING ALL)")
+    site.ok("init", "orders", "--after", "90d")
+    follow(site, refusal_of(site, "init", "a"), "--add-to")
+    site.ok("init", "b", *OLDER)
+    datasets = load_policies(site.directory / "policies.yaml").datasets
+    assert [dataset.name for dataset in datasets if dataset.ages_by_calendar] == ["b"]

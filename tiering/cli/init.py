@@ -18,14 +18,11 @@ from tiering.model.text import abbreviate, plural
 from tiering.policy.spans import parse_span
 
 if TYPE_CHECKING:
-    from pydantic import SecretStr
-
     from tiering.cli.init_report import DraftReport
     from tiering.onboarding import ExistingPolicy
     from tiering.onboarding.plan import DraftRequest
 
 DEFAULT_FILE = Path("policies.yaml")
-URLS = ("TIERING_HOT_PG_URL", "TIERING_HOT_MONGO_URL")
 
 
 def init(
@@ -50,6 +47,16 @@ def init(
             metavar="<[table=]column>",
             help="Use this column to determine the age of a row. Repeat the option for each table.",
         ),
+    ] = None,
+    children: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--child", metavar="<table>", help="Move this table's rows with their parent rows, even if they are newer."
+        ),
+    ] = None,
+    acknowledged: Annotated[
+        list[str] | None,
+        typer.Option("--acknowledge", metavar="<name>", help="Accept this obstacle, such as a trigger, in the draft."),
     ] = None,
     file: Annotated[
         Path, typer.Option("--out", dir_okay=False, help="Write the drafted policy to this file.")
@@ -83,11 +90,12 @@ def init(
     The command prints which rows will move, and anything that prevents a move or needs your decision. The comments in
     the file and --json have the details. Without names, the command inspects all large tables and collections.
 
-    The command reads only the database's catalog and a sample of rows, and does not change the database. The only
-    setting that the command needs is TIERING_HOT_PG_URL or TIERING_HOT_MONGO_URL. See docs/handbook/first-table.md.
+    The command reads only the database's catalog and a sample of rows, and does not change the database. It needs
+    only TIERING_HOT_PG_URL or TIERING_HOT_MONGO_URL. Without them, it offers DATABASE_URL or asks on a terminal, and
+    saves the answer in .env. See docs/handbook/first-table.md.
 
-    With --add-to, the tables are added to an existing policy file, and the rest of that file is kept. With --older-than
-    or --add-to, the exit code is 3 if a named table cannot be drafted, or if nothing can.
+    With --older-than or --add-to, the named tables are added to an existing policy file, and the rest of that file is
+    kept. With either option, the exit code is 3 if a named table cannot be drafted, or if nothing can.
 
     Examples:
         tiering init orders --older-than 90d
@@ -95,6 +103,7 @@ def init(
         tiering init public.orders --older-than 6mo --time-column placed_at --out orders.yaml
         tiering init orders --add-to policies.yaml
     """
+    from tiering.cli.database_urls import find_database_urls
     from tiering.cli.init_report import DraftReport
     from tiering.onboarding import ExistingPolicy, inspect_databases
     from tiering.onboarding.plan import DraftRequest, MoveAge
@@ -109,19 +118,26 @@ def init(
     existing = None
     if add_to:
         _check_addition(context, names)
-        existing = ExistingPolicy(add_to, data_class)
-        age = existing.age
+        existing = ExistingPolicy(add_to, data_class, age.span if age.is_calendar else None)
     elif data_class is not None:
         raise typer.BadParameter("this option needs --add-to", param_hint="--class")
     elif file.exists() and not force:
-        hint = "Choose another file with --out, or replace it with --force. To add tables to it, use --add-to."
-        raise errors.BadArgument("write", str(file), "the file already exists", hint)
+        if not (names and age.is_calendar):
+            raise _file_exists_error(file, names)
+        existing = ExistingPolicy(file, None, age.span)
+    if existing:
+        age = existing.age
     time_names = _parse_time_columns(time_columns or [], names or [])
-    request = DraftRequest(age, names or (), int(megabytes_min * 1e6), zone, time_names)
-    postgres, mongo = _database_urls()
+    request = DraftRequest(
+        age, names or (), int(megabytes_min * 1e6), zone, time_names, children or (), acknowledged or ()
+    )
+    postgres, mongo = find_database_urls()
     with output.progress("inspect") as advance:
         datasets = existing.policies.datasets if existing else ()
         candidates = inspect_databases(postgres, mongo, request, lambda *args: advance(1, *args), datasets)
+    if existing and not add_to and not candidates:
+        hint = "To change its rules, edit the file. To replace the whole file with a new draft, add --force."
+        raise errors.BadArgument("add", ", ".join(request.names), f"{file} has that already", hint)
     if existing:
         _add_datasets(existing, DraftReport(candidates, age, now, existing.policies.prices), as_json)
         return
@@ -136,6 +152,14 @@ def _check_addition(context: typer.Context, names: list[str] | None) -> None:
         raise typer.BadParameter("name the tables or collections to add", param_hint="--add-to")
     if any(is_option_given(context, name) for name in ("file", "force", "after")):
         raise typer.BadParameter("cannot be combined with --out, --force or --after", param_hint="--add-to")
+    if is_option_given(context, "older_than") and is_option_given(context, "data_class"):
+        raise typer.BadParameter("cannot be combined with --class, which has its own age", param_hint="--older-than")
+
+
+def _file_exists_error(file: Path, names: list[str] | None) -> errors.BadArgument:
+    command = shlex.join(["tiering", "init", *(names or ["TABLE"]), "--add-to", str(file)])
+    hint = f"To add to it, run `{command}`. Or choose another file with --out, or replace it with --force."
+    return errors.BadArgument("write", str(file), "the file already exists", hint)
 
 
 def _write_draft(file: Path, report: DraftReport, request: DraftRequest, as_json: bool) -> None:
@@ -190,13 +214,9 @@ def _add_datasets(existing: ExistingPolicy, report: DraftReport, as_json: bool) 
 
 
 def _describe_next_step(file: Path) -> str:
-    from tiering.settings import configured_policies, read_variables
+    from tiering.cli.project import find_policy_file
 
-    lines, exported = read_variables()
-    used_files = [configured_policies()]
-    if not (lines | exported).get("TIERING_POLICIES"):
-        used_files.append(DEFAULT_FILE)
-    if file.resolve() in (used_file.resolve() for used_file in used_files):
+    if file.resolve() == find_policy_file().resolve():
         return "Next: `tiering run`"
     return f"Next: `export TIERING_POLICIES={shlex.quote(str(file))}`, and then `tiering run`"
 
@@ -214,17 +234,6 @@ def _parse_time_columns(values: list[str], names: list[str]) -> dict[str, str]:
         columns[table] = column
     default_column = columns.pop("", None)
     return dict.fromkeys(names, default_column) | columns if default_column else columns
-
-
-def _database_urls() -> list[SecretStr | None]:
-    from tiering.settings import load_url, read_variables
-
-    lines, exported = read_variables()
-    urls = [load_url(name) if (lines | exported).get(name) else None for name in URLS]
-    if not any(urls):
-        hint = f"Run `export {URLS[0]}=postgresql://user:password@host:5432/database`, and then try again."
-        raise errors.SettingsError("read settings", " or ".join(URLS), "the URL of your database is not set", hint)
-    return urls
 
 
 def _write_policy(file: Path, text: str) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from tiering.model import TimeFormat
+from tiering.onboarding.plan.request import DraftRequest
 from tiering.onboarding.plan.time_columns import TimeColumn, is_written_later, rank_time_columns
 from tiering.onboarding.stores.reflection import DatabaseReflection, TableReference
 from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
@@ -30,10 +31,15 @@ class ReferringTable:
     name: str
     parent: str
     objection: str | None
+    is_empty: bool = False
 
 
 def find_referring_tables(
-    database: DatabaseReflection, root: str, time: TimeColumn, independent_tables: Collection[str]
+    database: DatabaseReflection,
+    root: str,
+    time: TimeColumn,
+    independent_tables: Collection[str],
+    request: DraftRequest,
 ) -> Iterator[ReferringTable]:
     """Yield each table that has a foreign key to `root` or to one of its child tables.
 
@@ -50,16 +56,19 @@ def find_referring_tables(
             if not references:  # it refers to one partition
                 continue
             path = [max(references, key=lambda key: (key.is_owning, key.is_required)), *paths[parent]]
-            if name in independent_tables or database.partition_column(name):
-                objection: str | None = "it has a time column of its own"
+            is_empty = request.has_new_defaults and database.is_empty(name)
+            if not database.tables[name].accepted_names.isdisjoint(request.children):
+                objection = None
+            elif name in independent_tables or database.partition_column(name):
+                objection = "it has a time column of its own"
             else:
-                objection = _find_objection(database, name, path, time)
+                objection = _find_objection(database, name, path, time, is_empty=is_empty)
             if objection:
                 rejected.setdefault(name, ReferringTable(name, parent, objection))
             else:
                 paths[name] = path
                 parents.append(name)
-                yield ReferringTable(name, parent, None)
+                yield ReferringTable(name, parent, None, is_empty)
     yield from (table for name, table in rejected.items() if name not in paths)
 
 
@@ -79,7 +88,7 @@ def find_chains(database: DatabaseReflection, table: str, time: TimeColumn) -> I
 
 
 def _find_objection(
-    database: DatabaseReflection, table: str, path: Sequence[TableReference], root_time: TimeColumn
+    database: DatabaseReflection, table: str, path: Sequence[TableReference], root_time: TimeColumn, *, is_empty: bool
 ) -> str | None:
     """Return why a table's rows cannot be moved together with their parent rows, or None if they can.
 
@@ -94,6 +103,8 @@ def _find_objection(
     for other in database.read_keys(table).references:
         if other.is_required and other.on_delete == "CASCADE" and not reference.is_required:
             return f"its rows belong to those of {other.parent}"
+    if is_empty:
+        return None
     for time_path, time in _age_sources(database, table, reference.parent):
         if time.format is TimeFormat.SNOWFLAKE and root_time.format is not TimeFormat.SNOWFLAKE:
             continue  # its epoch is a guess

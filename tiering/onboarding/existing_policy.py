@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tiering import errors
 from tiering.context import load_policies
+from tiering.model import Span
 from tiering.onboarding.plan import additions
 from tiering.onboarding.plan.candidates import MoveAge, TieringCandidate
 from tiering.policy.reader import read_yaml
@@ -20,7 +21,7 @@ from tiering.process.files import replace_file
 class ExistingPolicy:
     """The policy file that `tiering init --add-to` extends, with the data class and age for the new datasets."""
 
-    def __init__(self, file: Path, class_name: str | None) -> None:
+    def __init__(self, file: Path, class_name: str | None, older_than: Span | None = None) -> None:
         self._file = file
         try:
             self._content = file.read_bytes()
@@ -28,29 +29,35 @@ class ExistingPolicy:
             hint = "Give --add-to the path of an existing policy file. To draft a new policy file, leave out --add-to."
             raise errors.BadArgument(additions.OPERATION, str(file), exc.strerror or "unreadable", hint) from exc
         self.policies = load_policies(file)
-        self.class_name, span = additions.choose_class(self.policies, class_name)
-        self.age = MoveAge(span)
+        self._text = self._content.decode()  # with its byte order mark and line endings
+        self._new_classes = {}
+        if older_than is None:
+            self.class_name, self.age = additions.choose_class(self._text, self.policies, class_name)
+            return
+        self.age = MoveAge(older_than, is_calendar=True)
+        self.class_name, definition = additions.choose_class_for_age(self._text, self.policies, older_than)
+        if all(policy.name != self.class_name for policy in self.policies.classes):
+            self._new_classes[self.class_name] = definition
 
     def add(self, candidates: Sequence[TieringCandidate]) -> list[str]:
         """Add the tables and collections that are ready for tiering to the policy file, and return their dataset names.
 
         Child tables are added with their parents. An error leaves the file unchanged.
         """
-        text = self._content.decode()  # with its byte order mark and line endings
-        document = read_yaml(text)
+        document = read_yaml(self._text)
         existing_entries = document.get("datasets") or {}
         entries = {}
         for candidate in candidates:
             if not candidate.is_ready:
                 continue
             candidate.entry["class"] = self.class_name
-            candidate.findings = additions.apply_class_condition(candidate.findings, document[self.class_name])
+            candidate.findings = additions.apply_class_condition(candidate.findings, document.get(self.class_name))
             for member in candidate.family:
                 member.findings += additions.compare_with_namesake(member.entry, existing_entries)
                 entries[member.dataset] = member.entry
         if entries:
             try:
-                self._replace(additions.add_entries(text, str(self._file), entries).encode())
+                self._replace(additions.add_entries(self._text, str(self._file), entries, self._new_classes).encode())
             except OSError as exc:
                 hint = "Make sure that the file and its directory are writable."
                 raise errors.BadArgument(additions.OPERATION, str(self._file), exc.strerror or "failed", hint) from exc

@@ -6,6 +6,7 @@ Nothing is written to the databases. Each proposed dataset goes through the poli
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -49,10 +50,13 @@ from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.owner_partitions import is_hypertable
 from tiering.stores.postgres.ownership import find_foreign_names
 from tiering.stores.postgres.rows import in_place
-from tiering.stores.postgres.rows.catalog import is_heap, moves_by_rows
+from tiering.stores.postgres.rows.catalog import is_heap, moves_by_rows, referencing_keys
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.rows.links import drop_constraints_hint
+from tiering.stores.postgres.rows.obstacles import find_key_obstacles
 from tiering.stores.postgres.subjects import read_comparison
+
+log = logging.getLogger(__name__)
 
 
 def inspect_databases(
@@ -72,27 +76,18 @@ def inspect_databases(
     only = request.names
     time_names = request.time_names
     with ExitStack() as stack:
-        database = (
-            stack.enter_context(open_reflection(Postgres(postgres_url, "hot PostgreSQL"))) if postgres_url else None
-        )
-        server = stack.enter_context(closing(MongoDatabase(mongo_url, "hot MongoDB"))) if mongo_url else None
-        all_candidates = [
-            *(database.tables.values() if database else ()),
-            *(sampling.list_collections(server, only) if server else ()),
-        ]
-        for name in sorted({*only, *time_names}.difference(*map(_accepted_names, all_candidates))):
-            raise _unknown_name_error(database, name)
+        database, server, all_candidates = _connect(stack, postgres_url, mongo_url, request)
         stated_times = {
             candidate.name: column
             for name, column in time_names.items()
             for candidate in all_candidates
-            if name in _accepted_names(candidate)
+            if name in candidate.accepted_names
         }
         selection = [
             candidate
             for candidate in all_candidates
             if candidate.name in stated_times
-            or (_accepted_names(candidate) & {*only} if only else candidate.size_bytes >= request.size_bytes_min)
+            or (candidate.accepted_names & {*only} if only else candidate.size_bytes >= request.size_bytes_min)
         ]
         existing = datasets_by_source(existing_datasets)
         selection = [candidate for candidate in selection if (candidate.kind, candidate.name) not in existing]
@@ -109,6 +104,45 @@ def inspect_databases(
     return candidates.resolve_overlaps(selection)
 
 
+def _connect(
+    stack: ExitStack, postgres_url: SecretStr | None, mongo_url: SecretStr | None, request: DraftRequest
+) -> tuple[DatabaseReflection | None, MongoDatabase | None, list[TieringCandidate]]:
+    """Connect to the servers, and list their tables and collections.
+
+    A server need not answer if the other one has all the names in the request.
+    """
+    database = None
+    server = None
+    found: list[TieringCandidate] = []
+    failures = []
+
+    def find_missing_names() -> list[str]:
+        names = {*request.names, *request.time_names, *request.children}
+        return sorted(names.difference(*(candidate.accepted_names for candidate in found)))
+
+    if postgres_url:
+        try:
+            database = stack.enter_context(open_reflection(Postgres(postgres_url, "hot PostgreSQL"), request))
+            found += database.tables.values()
+        except errors.TieringError as exc:
+            failures.append(exc)
+    # The released forms also draft a collection that has the same name as a table.
+    if mongo_url and (find_missing_names() or not request.names or not request.has_new_defaults):
+        try:
+            server = stack.enter_context(closing(MongoDatabase(mongo_url, "hot MongoDB")))
+            found += sampling.list_collections(server, request.names)
+        except errors.TieringError as exc:
+            failures.append(exc)
+    missing_names = find_missing_names()
+    if failures and (missing_names or not request.names):
+        raise failures[0]
+    if missing_names:
+        raise _unknown_name_error(database, missing_names[0])
+    for failure in failures:
+        log.warning("%s was not searched for these names: %s", failure.subject, failure.cause)
+    return database, server, found
+
+
 def _unknown_name_error(database: DatabaseReflection | None, name: str) -> errors.BadArgument:
     root = database.find_root_table(name) if database else None
     if root is None:
@@ -122,10 +156,6 @@ def _unknown_name_error(database: DatabaseReflection | None, name: str) -> error
     cause = f"this table is a partition of {table}" if is_partition else f"this table inherits from {table}"
     hint = f"Specify {table} instead. To tier {name} alone, add its dataset to the policy file by hand."
     return errors.BadArgument("inspect", name, cause, hint)
-
-
-def _accepted_names(candidate: TieringCandidate) -> set[str]:
-    return {candidate.name, candidate.name.split(".", 1)[-1]} if candidate.kind == "table" else {candidate.name}
 
 
 @contextmanager
@@ -167,7 +197,7 @@ class _Inspection:
         if not (time := self._choose_time(candidate, database.time_columns(table), database.partition_column(table))):
             return
         self._assign_name(candidate)
-        self._add_children(database, candidate, time)
+        has_all_children = self._add_children(database, candidate, time)
         for key in find_chains(database, table, time):
             text = (
                 f"{key.name} joins most rows into long chains, and a chain that spans several time ranges is never "
@@ -195,7 +225,7 @@ class _Inspection:
             datasets = parse_policies(trial_policy(candidate, self.request.age.span), "the draft").datasets
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset, datasets))
-            _add_inventory(database, member, dataset)
+            self._add_inventory(database, member, dataset, reports_keys=has_all_children)
             member.profile = read_table_profile(database.connection, dataset, is_one_database=True)
             # Without a sample, as of compressed chunks, the estimates follow from the size on disk.
             with suppress(errors.PermanentError), map_errors("sample", member.name):
@@ -205,7 +235,7 @@ class _Inspection:
     def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft the policy entry for a MongoDB collection, and note any problems with tiering it."""
         options = server.collection_options(candidate.name) or {}
-        candidate.findings += _obstacle_findings(find_type_obstacles(server, candidate.name, options))
+        self._add_obstacles(candidate, find_type_obstacles(server, candidate.name, options))
         if candidate.findings:
             return
         documents = sampling.sample_documents(server.collection(candidate.name))
@@ -225,7 +255,7 @@ class _Inspection:
         days = Counter[datetime | None](at and unit_bounds(at, Span(days=1))[0] for at in instants)
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
         self._complete_entry(candidate, column)
-        candidate.findings += _collection_findings(server, dataset, indexes)
+        self._add_collection_findings(server, candidate, dataset, indexes)
         paths = set[str]().union(*documents, *(index["key"] for index in indexes))
         candidate.findings += suggest_subject(paths, is_collection=True, fields=dataset.fields)
         candidate.findings += suggest_move_when(paths, is_collection=True)
@@ -269,6 +299,8 @@ class _Inspection:
             return by_name[name]
         if partition_column in by_name and not by_name[partition_column].is_plain_number:
             return by_name[partition_column]
+        if self.request.has_new_defaults and time_columns.HISTORY_COLUMN in by_name:
+            return by_name[time_columns.HISTORY_COLUMN]
         option = f"`--time-column {shlex.quote(f'{candidate.name}=COLUMN')}`"
         if not (times := time_columns.rank_time_columns(columns)):
             text = "no column looks like the time at which a row was created"
@@ -314,10 +346,14 @@ class _Inspection:
         candidate.entry["unit"] = str(candidates.unit_length(candidate, self.request.age.span if follows_age else None))
         candidate.findings += time_columns.time_findings(candidate, time, self.request.zone)
 
-    def _add_children(self, database: DatabaseReflection, root: TieringCandidate, time: TimeColumn) -> None:
-        """Add the child tables whose rows can be moved with `root`, and report each referring table that cannot be."""
+    def _add_children(self, database: DatabaseReflection, root: TieringCandidate, time: TimeColumn) -> bool:
+        """Add the child tables whose rows can be moved with `root`, and report each referring table that cannot be.
+
+        Return False if such a report also covers the foreign key, so that no other finding has to.
+        """
         members = {root.name: root}
-        for table in find_referring_tables(database, root.name, time, self.stated_times):
+        has_all_children = True
+        for table in find_referring_tables(database, root.name, time, self.stated_times, self.request):
             parent = members[table.parent]
             child = self._draft_child(database, table.name, parent.dataset)
             if ("table", table.name) in self.existing:
@@ -329,10 +365,64 @@ class _Inspection:
                 remedy = (
                     f"If its rows may be moved with their parent rows anyway, its entry is `{inline_entry(child)}`."
                 )
+                if self.request.has_new_defaults:
+                    keys = [
+                        key for key in referencing_keys(database.connection, parent.name) if key.table == child.name
+                    ]
+                    remedy = (
+                        f"To move its rows with their parents anyway, add `--child {shlex.quote(child.name)}`. "
+                        f"Otherwise run {drop_constraints_hint(keys)}."
+                    )
+                    has_all_children = False
                 parent.findings.append(CandidateFinding(text, remedy, True))
             else:
                 members[table.name] = child
                 parent.children.append(child)
+                if table.is_empty:
+                    text = "the table is empty, so its rows are assumed to be as old as their parent rows"
+                    child.findings.append(CandidateFinding(text, "They will move with them.", needs_decision=True))
+        return has_all_children
+
+    def _add_obstacles(self, candidate: TieringCandidate, obstacles: Iterable[Obstacle]) -> None:
+        """Report each obstacle, or add it to the entry's `acknowledge` if the user has accepted it."""
+        for obstacle in obstacles:
+            if obstacle.name and obstacle.name in self.request.acknowledged:
+                candidate.entry["acknowledge"] = sorted({*candidate.entry.get("acknowledge", ()), obstacle.name})
+                continue
+            remedy = obstacle.remedy
+            if obstacle.name and obstacle.is_blocking and self.request.has_new_defaults:
+                remedy += f" The option `--acknowledge {shlex.quote(obstacle.name)}` writes that for you."
+            candidate.findings.append(CandidateFinding(obstacle.cause, remedy, obstacle.is_blocking, True))
+
+    def _add_inventory(
+        self, database: DatabaseReflection, candidate: TieringCandidate, dataset: Dataset, *, reports_keys: bool
+    ) -> None:
+        """Add everything that prevents moving a table's rows, such as a DELETE trigger, to the table's report.
+
+        The rows of partitions that cannot be moved are excluded from the estimated saving. If that is true of all rows,
+        the table is reported as blocked.
+        """
+        obstacles = table_layout_of(database.connection, dataset).take_inventory(database.connection)
+        if not reports_keys:
+            key_obstacles = set(find_key_obstacles(database.connection, dataset))
+            obstacles = [obstacle for obstacle in obstacles if not (obstacle.is_blocking and obstacle in key_obstacles)]
+        self._add_obstacles(candidate, obstacles)
+        stuck_names = {obstacle.partition for obstacle in obstacles if obstacle.name not in self.request.acknowledged}
+        days = {day for day in candidate.days if day}
+        for part in partitions.list_partitions(database.connection, dataset, dataset.table):
+            if part.name in stuck_names and part.begin and part.end:
+                candidate.stuck_days |= {day for day in days if part.begin <= day < part.end}
+        if days and days == candidate.stuck_days:
+            candidate.findings.append(CandidateFinding("all of its rows are in partitions that cannot move", "", True))
+
+    def _add_collection_findings(
+        self, server: MongoDatabase, candidate: TieringCandidate, dataset: Dataset, indexes: Sequence[Index]
+    ) -> None:
+        ownership = survey_collections(server, server, dataset, recorded_names=(), is_installed=False)
+        candidate.findings += _name_findings(dataset, [taken_name for _, taken_name in ownership.foreign])
+        self._add_obstacles(candidate, find_obstacles(server, dataset, is_installed=ownership.is_installed))
+        self._add_obstacles(candidate, find_validator_obstacles(server, dataset))
+        candidate.findings += _collection_findings(server, dataset, indexes)
 
 
 def _parse_entry(candidate: TieringCandidate) -> Dataset:
@@ -383,27 +473,6 @@ def _table_findings(
         yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
 
 
-def _add_inventory(database: DatabaseReflection, candidate: TieringCandidate, dataset: Dataset) -> None:
-    """Add everything that prevents moving a table's rows, such as a DELETE trigger, to the table's report.
-
-    The rows of partitions that cannot be moved are excluded from the estimated saving. If that is true of all rows, the
-    table is reported as blocked.
-    """
-    obstacles = table_layout_of(database.connection, dataset).take_inventory(database.connection)
-    candidate.findings += _obstacle_findings(obstacles)
-    stuck_names = {obstacle.partition for obstacle in obstacles}
-    days = {day for day in candidate.days if day}
-    for part in partitions.list_partitions(database.connection, dataset, dataset.table):
-        if part.name in stuck_names and part.begin and part.end:
-            candidate.stuck_days |= {day for day in days if part.begin <= day < part.end}
-    if days and days == candidate.stuck_days:
-        candidate.findings.append(CandidateFinding("all of its rows are in partitions that cannot move", "", True))
-
-
-def _obstacle_findings(obstacles: Iterable[Obstacle]) -> list[CandidateFinding]:
-    return [CandidateFinding(obstacle.cause, obstacle.remedy, obstacle.is_blocking, True) for obstacle in obstacles]
-
-
 def _name_findings(dataset: Dataset, taken_names: Sequence[str]) -> Iterator[CandidateFinding]:
     if taken_names:
         refusal = refuse_taken_names(dataset.name, taken_names)
@@ -416,10 +485,6 @@ def _collection_findings(
     name = dataset.collection
     time = time_field(dataset)
     options = sampling.list_options(server)
-    ownership = survey_collections(server, server, dataset, recorded_names=(), is_installed=False)
-    yield from _name_findings(dataset, [taken_name for _, taken_name in ownership.foreign])
-    yield from _obstacle_findings(find_obstacles(server, dataset, is_installed=ownership.is_installed))
-    yield from _obstacle_findings(find_validator_obstacles(server, dataset))
     if find_missing([time_index(time)], indexes):
         yield CandidateFinding(f"`tiering install` will build an index on ({time.name}, _id)")
     yield from _view_findings(

@@ -14,9 +14,11 @@ import yaml
 
 from tiering import errors
 from tiering.model import Policies, Span
-from tiering.onboarding.plan.candidates import CandidateFinding
-from tiering.onboarding.plan.draft import dump_yaml
+from tiering.model.defaults import AgeFrom
+from tiering.onboarding.plan.candidates import CandidateFinding, MoveAge
+from tiering.onboarding.plan.draft import CLASS_NAME, RETENTION, dump_yaml
 from tiering.onboarding.plan.status import MoveWhenSuggestion
+from tiering.policy.defaults import AGE_FROM
 from tiering.policy.lint import LintSeverity, PolicyFile, lint
 from tiering.policy.parser import parse_policies
 from tiering.policy.reader import read_yaml
@@ -26,7 +28,25 @@ OPERATION = "add datasets to"
 Entry = Mapping[str, Any]
 
 
-def choose_class(policies: Policies, name: str | None) -> tuple[str, Span]:
+def choose_class_for_age(text: str, policies: Policies, age: Span) -> tuple[str, Entry]:
+    """Return the name and the definition of a data class that only moves rows at `age`. It may be a new class.
+
+    A class with further rules is never chosen, because its retention would delete the rows of the new tables.
+    """
+    definition = {"warm_to_cold": str(age), "retention": RETENTION}
+    if policies.defaults.age_from is not AgeFrom.CALENDAR:
+        definition[AGE_FROM] = AgeFrom.CALENDAR.value
+    sections = read_yaml(text)
+    for policy in policies.classes:
+        if sections.get(policy.name) == definition:
+            return policy.name, definition
+    name = f"{CLASS_NAME}_{age}"
+    while name in sections:
+        name += "_new"
+    return name, definition
+
+
+def choose_class(text: str, policies: Policies, name: str | None) -> tuple[str, MoveAge]:
     """Return the data class for new datasets, and the age at which its rows move. Raises BadArgument.
 
     Without `name`, the policy must have exactly one class whose rows move.
@@ -49,7 +69,8 @@ def choose_class(policies: Policies, name: str | None) -> tuple[str, Span]:
             else "Add a data class with `warm_to_cold` to the policy file."
         )
         raise errors.BadArgument(OPERATION, policies.file, cause, hint)
-    return name, ages[name]
+    age_from = read_yaml(text)[name].get(AGE_FROM, policies.defaults.age_from)
+    return name, MoveAge(ages[name], is_calendar=age_from == AgeFrom.CALENDAR)
 
 
 def apply_class_condition(findings: list[CandidateFinding], class_body: object) -> list[CandidateFinding]:
@@ -79,14 +100,14 @@ def _table_name(entry: Entry) -> str:
     return str(entry.get("table", "")).rpartition(".")[2].strip('"')
 
 
-def add_entries(text: str, file: str, entries: Mapping[str, Entry]) -> str:
-    """Insert new dataset entries after the last dataset in a policy file's text, and return the new text.
+def add_entries(text: str, file: str, entries: Mapping[str, Entry], classes: Mapping[str, Entry]) -> str:
+    """Insert dataset entries after the last dataset in a policy file's text, and new classes before the datasets.
 
     Raises:
         PolicyError: The YAML layout does not allow that, or the result would not pass `tiering policies lint`.
     """
-    new_text = _insert_lines(text, entries)
-    if new_text is None or not _adds_only(text, new_text, entries):
+    new_text = _insert_lines(text, entries, classes)
+    if new_text is None or not _adds_only(text, new_text, entries, classes):
         hint = "Put `datasets:` alone on a line, and each dataset below it; or copy the entries from a draft (--out)."
         raise errors.PolicyError(OPERATION, file, "the file has no section `datasets` in YAML's block style", hint)
     for finding in lint(PolicyFile(file, new_text, parse_policies(new_text, file))):
@@ -95,25 +116,29 @@ def add_entries(text: str, file: str, entries: Mapping[str, Entry]) -> str:
     return new_text
 
 
-def _insert_lines(text: str, entries: Mapping[str, Entry]) -> str | None:
+def _insert_lines(text: str, entries: Mapping[str, Entry], classes: Mapping[str, Entry]) -> str | None:
     newline = "\r\n" if "\r\n" in text else "\n"
     if not text.endswith("\n"):
         text += newline
-    place = _find_section_end(text)
+    place = _find_section(text)
     if place is None:
         return None
-    end, indent = place
+    begin, end, indent = place
     lines = text.splitlines(keepends=True)
     # Comments at the margin introduce the next section. Indented ones stay with the datasets above them.
     while lines[end - 1].isspace() or lines[end - 1].startswith("#"):
         end -= 1
     block = "".join(dump_yaml(name, dict(entry)) for name, entry in entries.items())
     lines.insert(end, textwrap.indent(block, " " * indent).replace("\n", newline))
+    while begin and lines[begin - 1].startswith("#"):
+        begin -= 1
+    block = "".join(f"{dump_yaml(name, dict(definition))}\n" for name, definition in classes.items())
+    lines.insert(begin, block.replace("\n", newline))
     return "".join(lines)
 
 
-def _find_section_end(text: str) -> tuple[int, int] | None:
-    """Return the line number at which the YAML section `datasets` ends, and the indentation of its entries."""
+def _find_section(text: str) -> tuple[int, int, int] | None:
+    """Return the line numbers at which the section `datasets` begins and ends, and the indentation of its entries."""
     nodes: list[Any] = []
     read_yaml(text, nodes.append)
     root = nodes[-1]
@@ -122,18 +147,18 @@ def _find_section_end(text: str) -> tuple[int, int] | None:
         if key.value == "datasets":
             if isinstance(value, yaml.MappingNode) and value.value:
                 first_key, _ = value.value[0]
-                return end, first_key.start_mark.column
-            return end, key.start_mark.column + 2
+                return key.start_mark.line, end, first_key.start_mark.column
+            return key.start_mark.line, end, key.start_mark.column + 2
         end = key.start_mark.line
     return None
 
 
-def _adds_only(text: str, new_text: str, entries: Mapping[str, Entry]) -> bool:
-    """Return whether the new YAML parses to exactly the old content plus `entries`.
+def _adds_only(text: str, new_text: str, entries: Mapping[str, Entry], classes: Mapping[str, Entry]) -> bool:
+    """Return whether the new YAML parses to exactly the old content plus `entries` and `classes`.
 
     In many YAML layouts, an inserted line would mean something else.
     """
-    expected = read_yaml(text)
+    expected = {**read_yaml(text), **classes}
     expected["datasets"] = {**(expected["datasets"] or {}), **entries}
     with suppress(yaml.YAMLError):
         return bool(read_yaml(new_text) == expected)

@@ -8,7 +8,7 @@
   whole chunks. With `--older-than`, a range is at most a quarter of that age, because it waits for its youngest row.
 - A table becomes a child of another table, and moves together with it, if the foreign key cascades or is NOT NULL. A
   table does not become a child if the foreign key has SET NULL or SET DEFAULT, or if over 2% of the table's rows were
-  written more than a week after their parent rows.
+  written more than a week after their parent rows. With `--older-than`, an empty table needs no such proof.
 - Estimates are based on a sample: 32 MiB of a table, 2,000 documents, or the whole time column of a compressed
   hypertable. Child rows are assumed to be as old as their parent rows.
 """
@@ -91,6 +91,11 @@ class TieringCandidate:
     chunk_unit: Span | None = None
     exports_chunks: bool = False
     allows_in_place: bool = False
+
+    @property
+    def accepted_names(self) -> set[str]:
+        """The names by which the user can refer to it. A table's schema is optional."""
+        return {self.name, self.name.split(".", 1)[-1]} if self.kind == "table" else {self.name}
 
     @property
     def family(self) -> list[TieringCandidate]:

@@ -39,9 +39,14 @@ KEY_AXES: dict[TimeFormat, KeyAxis] = {
 Snowflake IDs do not reveal their epoch, so the user has to confirm it.
 """
 
+HISTORY_COLUMN = "history_date"
+"""The time at which django-simple-history wrote a row. The row's other times are copied from the original table."""
+
 _HOUR = 3600
 _DAY = 86_400
 _WEEK = 7 * 86_400
+_YEAR_1000 = -30_610_224_000
+_YEAR_3000 = 32_503_680_000
 _YEAR_2008 = 1_199_145_600
 _CREATION_WORDS = {"created", "create", "creation", "inserted", "occurred", "recorded", "logged", "event"}
 _TIME_WORD = re.compile(r"^(at|on|ts|epoch|ms|millis|clock|date|created|inserted|occurred|recorded|logged)$|time|stamp")
@@ -110,6 +115,11 @@ def epoch_format(values: Iterable[object]) -> TimeFormat | None:
         if numbers and sum(3e14 <= number * micros < 9e15 for number in numbers) >= 0.9 * len(numbers):
             return time_format
     return None
+
+
+def is_placeholder(seconds: float) -> bool:
+    """Return whether a time is of the kind that applications write for "none", such as -1, 0001-01-01 or 9999-12-31."""
+    return abs(seconds) <= _DAY or not _YEAR_1000 <= seconds < _YEAR_3000
 
 
 def key_format(kind: Kind, values: Sequence[object]) -> TimeFormat | None:

@@ -17,7 +17,8 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Dataset, Kind, TimeFormat
 from tiering.model.document_time import MICROS_PER
 from tiering.onboarding.plan.candidates import TieringCandidate
-from tiering.onboarding.plan.time_columns import KEY_AXES, TimeColumn, epoch_format, key_format
+from tiering.onboarding.plan.request import DraftRequest
+from tiering.onboarding.plan.time_columns import KEY_AXES, TimeColumn, epoch_format, is_placeholder, key_format
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, map_errors
 from tiering.stores.postgres.hypertables.chunks import read_extension_schema
@@ -26,6 +27,8 @@ from tiering.stores.postgres.rows.children import columns_equal
 
 SAMPLE_BYTES = 32 << 20
 SAMPLE_ROWS = 2000
+_PLACEHOLDER_NUMBER_MIN = 1e18
+"""From this size, a number is no Unix time in any unit, and stands for "never"."""
 _INTEGER_TYPES = ("integer", "bigint")
 _NUMBER_TYPES = (*_INTEGER_TYPES, "double precision")
 _KEY_KINDS = {"uuid": Kind.UUID, "bigint": Kind.INT8} | dict.fromkeys(("text", "character varying"), Kind.TEXT)
@@ -112,7 +115,10 @@ class DatabaseReflection:
     Each statement runs in its own transaction, so no lock is held for long.
     """
 
-    def __init__(self, server: Postgres, connection: Connection, inspector: sqlalchemy.Inspector) -> None:
+    def __init__(
+        self, server: Postgres, connection: Connection, inspector: sqlalchemy.Inspector, request: DraftRequest
+    ) -> None:
+        self._request = request
         self.server = server
         self.connection = connection
         self._inspector = inspector
@@ -194,6 +200,10 @@ class DatabaseReflection:
                        WHERE (nspname, relname) = (%s, %s)"""
         return bool(fetch_value(self.connection, statement, table.split(".", 1)))
 
+    def is_empty(self, table: str) -> bool:
+        """Return whether a table has no rows."""
+        return not partitions.has_rows(self.connection, table)
+
     def partition_column(self, table: str) -> str | None:
         """Return the column by which a table or hypertable is range-partitioned, or None if it is not."""
         return self._dimensions.get(table) or partitions.partition_column(self.connection, table)
@@ -227,7 +237,7 @@ class DatabaseReflection:
         )
         left_format, right_format = (time.format for _, time in sources)
         rows = fetch(self.connection, statement)
-        pairs = ((_to_seconds(left, left_format), _to_seconds(right, right_format)) for left, right in rows)
+        pairs = ((self._read(left, left_format), self._read(right, right_format)) for left, right in rows)
         return [(left, right) for left, right in pairs if left and right]
 
     def list_views(self, table: str) -> list[str]:
@@ -246,6 +256,10 @@ class DatabaseReflection:
             self.connection, statement.format(times.dated_condition(dataset), day, identifier(dataset.table), sample)
         )
         return {at: count / fraction for at, count in rows}
+
+    def _read(self, value: Any, time_format: TimeFormat) -> float | None:
+        seconds = _to_seconds(value, time_format)
+        return None if seconds and self._request.has_new_defaults and is_placeholder(seconds) else seconds
 
     def _sample_clause(self, table: str) -> tuple[sql.Composable, float]:
         """Return a TABLESAMPLE clause that reads about `SAMPLE_BYTES` of a table, and the fraction that it samples.
@@ -277,7 +291,8 @@ class DatabaseReflection:
         for name, pg_type, is_required in partitions.described_columns(self.connection, table):
             # A foreign key, or a part of a key such as the tenant, has the time of another row.
             is_own_key = keys.key == [name] and name not in foreign_names
-            if is_own_key and (kind := _KEY_KINDS.get(pg_type.partition("(")[0])):
+            is_stated = name in self._request.time_names.values()
+            if (is_own_key or is_stated) and (kind := _KEY_KINDS.get(pg_type.partition("(")[0])):
                 key_kinds[name] = kind
             if name in key_kinds or pg_type in _NUMBER_TYPES or _is_calendar_type(pg_type):
                 columns.append((name, pg_type, is_required))
@@ -290,6 +305,8 @@ class DatabaseReflection:
         for position, (name, pg_type, is_required) in enumerate(columns):
             sample = [row[position] for row in rows]
             time_format = TimeFormat.DATE if _is_calendar_type(pg_type) else epoch_format(sample)
+            if not time_format and pg_type in _NUMBER_TYPES and self._request.has_new_defaults:
+                time_format = epoch_format(value for value in sample if value and 0 < value < _PLACEHOLDER_NUMBER_MIN)
             if not time_format and name in key_kinds:
                 time_format = key_format(key_kinds[name], sample)
             if not time_format:
@@ -297,7 +314,7 @@ class DatabaseReflection:
             indexes = [index for index in keys.indexes if name in index.columns]
             yield TimeColumn(
                 name,
-                [_to_seconds(value, time_format) for value in sample],
+                [self._read(value, time_format) for value in sample],
                 time_format,
                 needs_zone="without" in pg_type,
                 is_required=is_required,
@@ -312,7 +329,8 @@ def _is_calendar_type(pg_type: str) -> bool:
 
 
 def _sampled_value(column: sql.Identifier, is_calendar: bool) -> sql.Composable:
-    return sql.SQL("date_part('epoch', {})").format(column) if is_calendar else column
+    # Unlike date_part(), this accepts a date beyond the range of timestamps.
+    return sql.SQL("extract(epoch FROM {})::float8").format(column) if is_calendar else column
 
 
 def _to_seconds(value: Any, time_format: TimeFormat) -> float | None:
@@ -326,7 +344,7 @@ def _to_seconds(value: Any, time_format: TimeFormat) -> float | None:
 
 
 @contextmanager
-def open_reflection(database: Postgres) -> Iterator[DatabaseReflection]:
+def open_reflection(database: Postgres, request: DraftRequest) -> Iterator[DatabaseReflection]:
     """Connect to a database for `tiering init`."""
     with (
         closing(database.connect("inspect")) as connection,
@@ -341,7 +359,7 @@ def open_reflection(database: Postgres) -> Iterator[DatabaseReflection]:
         with engine.connect() as engine_connection:
             # Otherwise SQLAlchemy reports a referenced table of the default schema in the referring table's schema.
             engine.dialect.default_schema_name = None
-            yield DatabaseReflection(database, connection, sqlalchemy.inspect(engine_connection))
+            yield DatabaseReflection(database, connection, sqlalchemy.inspect(engine_connection), request)
 
 
 @contextmanager
