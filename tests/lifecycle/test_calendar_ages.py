@@ -11,6 +11,7 @@ from tiering.context import open_current_stores
 from tiering.monitor.overdue_rows import collect_overdue_rows
 from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
 from tiering.stores.ledger.confirmed_time import put_confirmed_time, read_clock
+from tiering.stores.postgres.time_survey import SMALL_BYTES_MAX
 
 pytestmark = pytest.mark.slow
 
@@ -173,3 +174,17 @@ def test_without_the_key_overdue_rows_stay_and_are_reported(create):
     site.move("t", "hot-to-warm", "expire")
     assert tiers(site) == ["expired"] * 3
     assert not alerts(site)
+
+
+def test_a_large_idle_table_without_an_index_on_the_time_moves_completely_and_expires(create):
+    large = """DROP INDEX t_at_idx; ALTER TABLE t SET (fillfactor = 10);
+               INSERT INTO t SELECT n, '2023-06-02Z', n, repeat('u', 500) FROM generate_series(100, 9000) n;
+               ANALYZE t"""
+    site = create(CALENDAR, ONE_YEAR, change=THREE_YEARS_OLD + large)
+    assert site.own("SELECT pg_relation_size('t')")[0][0] > SMALL_BYTES_MAX
+    site.move("t", "hot-to-warm")
+    assert not site.count("t")
+    site.assert_same_answer("t")
+    assert not site.ok("run", "hot-to-warm", "--at", NOW, "--json").json["receipts"]
+    site.move("t", "expire")
+    assert site.query("SELECT count(*) FROM t") == [(0,)]
