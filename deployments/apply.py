@@ -236,11 +236,16 @@ def exported_settings(lines: dict[str, str], exported: dict[str, str]) -> tuple[
 def lake_of(settings: dict[str, str]) -> str:
     """Return `host/bucket` of the S3 bucket for Parquet files, which tells apart installations that run in containers.
 
-    Return "" for a local endpoint, whose port may change.
+    Return "" for a local endpoint, whose port may change, and for a directory.
     """
     host = re.sub(r"^\w+://([^/]*@)?|[:/].*", "", settings.get("TIERING_S3_URL", ""))
+    if (lake := settings.get("TIERING_LAKE", "")) and not lake.startswith("s3://"):
+        return ""
+    if lake and not host:
+        return lake
+    bucket = settings.get("TIERING_LAKE_BUCKET", "tiering-lake")
     is_local = host in ("", "127.0.0.1", "localhost")
-    return "" if is_local else f"{host}/{settings.get('TIERING_LAKE_BUCKET', 'tiering-lake')}"
+    return "" if is_local else f"{host}/{lake.removeprefix('s3://').rstrip('/') or bucket}"
 
 
 def former_limits() -> list[str]:

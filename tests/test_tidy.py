@@ -89,6 +89,7 @@ EXCEPTIONS = {
         "_drop_empty_companions",
     ): "its own tables, locked and without rows",
     ("destroys", "tiering/corrections/tenants/expire.py", "_delete_range"): "the delete has a trash",
+    ("destroys", "tiering/recovery/lake_move.py", "_copy_changes"): "its own copies, whose originals were deleted",
     ("destroys", "tiering/cli/corrections.py", "delete"): "the delete has a trash",
     (
         "destroys",

@@ -582,7 +582,11 @@ class RecoverySettings(BackupLocation, TransferSettings):
     @field_validator("s3_url")
     @classmethod
     def _require_location(cls, url: str, info: ValidationInfo) -> str:
-        if not url and not any(info.data.get(name, "malformed") for name in ("backup_dir", "backup_s3_url")):
+        if (
+            not url
+            and not info.data.get("lake")
+            and not any(info.data.get(name, "malformed") for name in ("backup_dir", "backup_s3_url"))
+        ):
             raise ValueError("this setting is required if there is no other backup location")
         return url
 
@@ -789,6 +793,17 @@ def load_settings(env_file: Path | None = None, **defaults: str) -> Settings:
     return settings.model_copy(update={"policies": policy_of_release(file, settings.shipped_policy)})
 
 
+def with_lake(settings: Settings, lake: str) -> Settings:
+    """Return `settings` as they will be once TIERING_LAKE has the value `lake`.
+
+    Raises:
+        SettingsError: The value is malformed, or contradicts another variable.
+    """
+    changed = _load_model(Settings, None, "Correct the address.", {"lake": lake})
+    names = ("lake", "lake_bucket", "s3_url", "s3_region")
+    return settings.model_copy(update={name: getattr(changed, name) for name in names})
+
+
 def is_own_project(variables: Collection[str], project: Path = Path()) -> bool:
     """Return whether `policies.yaml` is the default policy file, given the names of the variables that are set.
 
@@ -867,7 +882,14 @@ def read_text(file: Path) -> str:
         raise SettingsError("read", str(file), cause, "Save the file as UTF-8, and try again.") from exc
 
 
-def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str, **defaults: str) -> AnySettings:
+def _load_model(
+    kind: type[AnySettings],
+    env_file: Path | None,
+    hint: str,
+    overrides: dict[str, str] | None = None,
+    /,
+    **defaults: str,
+) -> AnySettings:
     file = (env_file or ENV_FILE).expanduser()
     lines = shared_env_file(file, os.environ)
     variables = lines.read_all() | ({} if kind is RegionSettings else _exported_variables())
@@ -878,7 +900,9 @@ def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str, **def
     }
     unset = {key: value for key, value in defaults.items() if f"TIERING_{key.upper()}" not in variables}
     try:
-        return with_live_secrets(cast(AnySettings, _validate(kind, lines, **blocks, **unset)), lines, os.environ)
+        return with_live_secrets(
+            cast(AnySettings, _validate(kind, lines, **blocks | unset | (overrides or {}))), lines, os.environ
+        )
     except ValidationError as exc:
         raise _invalid_settings_error(exc, hint) from None
     except UnicodeDecodeError:

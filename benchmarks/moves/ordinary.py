@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
@@ -33,10 +34,15 @@ CREATE INDEX ON {name} (created_at)"""
 _numbers = itertools.count(1)
 
 
-def _once(ground: BenchmarkContext, rows: int, *, is_ours: bool, project: Path = PROJECT) -> Found:
+def _once(
+    ground: BenchmarkContext, rows: int, *, is_ours: bool, project: Path = PROJECT, in_directory: bool = False
+) -> Found:
     """Fill a new database with a year of old rows, and let the script or a checkout's code take them."""
     name = f"bench_rows_{next(_numbers)}"
     settings = ground.create(name)
+    lake = ground.directory / name
+    if in_directory:
+        settings = settings.model_copy(update={"lake": str(lake), "lake_bucket": str(lake)})
     for table, count in (("events", rows), ("tiny", 100)):
         ground.admin(TABLE.format(name=table, rows=count, now=NOW), name)
         ground.admin(f"VACUUM (ANALYZE) {table}", name)
@@ -51,6 +57,9 @@ def _once(ground: BenchmarkContext, rows: int, *, is_ours: bool, project: Path =
         found = ground.child("archive_script", values=as_values(settings), before="2025-01-01Z", servers=servers)
     ground.drop(name)
     assert found["rows"] == rows, found
+    if in_directory:
+        assert any(lake.glob("lake/events/**/*.parquet"))
+        shutil.rmtree(lake)
     return found
 
 
@@ -87,6 +96,19 @@ def beside_a_script(ground: BenchmarkContext) -> Iterator[Row]:
     yield lower("ordinary_cpu_seconds", "s", [(_cpu(ours), _cpu(theirs)) for ours, theirs in pairs], peer, None, note)
 
 
+def to_a_directory(ground: BenchmarkContext) -> Iterator[Row]:
+    rows = _rows(ground)
+    pairs = alternate(
+        lambda: _once(ground, rows, is_ours=True, in_directory=True),
+        lambda: _once(ground, rows, is_ours=True),
+        ground.size(3, 5),
+        warm_up=False,
+    )
+    note = f"{rows:,} rows in 12 units; both lakes are on the same disk"
+    rates = [(rows / ours["seconds"], rows / theirs["seconds"]) for ours, theirs in pairs]
+    yield higher("directory_rows_per_s", "rows/s", rates, "ours, to the embedded S3 server", 1.0, note)
+
+
 def at_ten_times(ground: BenchmarkContext) -> Iterator[Row]:
     rows = _rows(ground)
     peer = "ours at 1x rows"
@@ -98,6 +120,7 @@ def at_ten_times(ground: BenchmarkContext) -> Iterator[Row]:
 
 
 GROUPS = (
+    Group(("directory_rows_per_s",), to_a_directory),
     Group(("ordinary_rows_per_s", "ordinary_cpu_seconds"), beside_a_script, full_only=("ordinary_rows_per_s",)),
     Group(
         ("ordinary_10x_peak_rss_mb", "ordinary_10x_cpu_per_row"), at_ten_times, full_only=("ordinary_10x_peak_rss_mb",)

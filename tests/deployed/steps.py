@@ -95,6 +95,9 @@ def rehydrate(project, name):
 
 def repair_lake(project, name):
     """The run brings back the deleted objects of every dataset, from the bucket's earlier versions."""
+    if project.case.in_directory:  # it has no earlier versions, so the run only reads
+        project.run_deployment(name)
+        return
     locations = project.ledger("SELECT location FROM tiering.unit WHERE tier = 'cold'")
     keys = {location.split("/", 3)[3] for (location,) in locations}
     s3 = project.s3()

@@ -55,6 +55,9 @@ def test_every_deployment_does_its_work(case, prefect_client, request):
                     project.compare_with_twin()
         assert project.completed == set(names) == deployments_of(case)
         project.ok("fsck", "--deep")
+        if case.in_directory:
+            assert any(project.directory.glob("* lake/lake/orders/**/*.parquet"))
+            assert not any(project.directory.glob(".stack/s3/*"))
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_r
 
 from tests.faults.coverage import RareCalls
 from tests.faults.recovery.mongo_wire import mongo_through_wire
-from tests.faults.wire import through_wire, wire_s3
+from tests.faults.wire import through_wire, wire_directory, wire_s3
 from tests.support.fakes import Tripwire, kill_self, wired_databases
 from tiering import errors
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
@@ -34,6 +34,7 @@ from tiering.lifecycle import document_effects, install, table_effects  # noqa: 
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Dataset, Policies, State, Transition
+from tiering.model.buckets import is_directory
 from tiering.settings import Settings
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores, open_stores
@@ -220,7 +221,10 @@ def _be_child(settings: Settings, policies: Policies, job: Job, write: int, log:
         # Dump stacks only on a hang: reading those of running threads can crash the process.
         faulthandler.register(signal.SIGTERM, file=out, chain=True)
         wire = Tripwire(lambda: _die(write, wire), statements=job.statements, also_at=job.rare.has)
-        wire_s3(settings, wire)
+        if is_directory(settings.lake_bucket):
+            wire_directory(settings.lake_bucket, wire)
+        else:
+            wire_s3(settings, wire)
         with open_stores(mongo_through_wire(through_wire(settings, wire), wire), policies) as stores:
             dataset = lifecycle.require_dataset(stores, job.dataset)
             carry_out(stores, dataset, job, wire, lambda: _say(write, {"ready": True}))

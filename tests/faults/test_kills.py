@@ -58,6 +58,18 @@ def test_a_mover_dies_in_each_transition_of_bars(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_movers_to_a_directory_are_killed_and_lose_their_mount(tmp_path: Path) -> None:
+    seed = choose_seed()
+    out = tmp_path / "faults.json"
+    arguments = f"--sample --kills 20 --outages 3 --seed {seed} --ground directory --out {out}".split()
+    done = run_program([sys.executable, "-m", "tests.faults", *arguments], Path(__file__).parents[2])
+    assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"
+    (total,) = [row for row in json.loads(out.read_text()) if row["name"] == "lifecycle.kill.directory"]
+    assert total["kills"] >= 20
+    assert (total["lost"], total["doubled"], total["changed"]) == (0, 0, 0)
+
+
+@pytest.mark.slow
 def test_killed_platform_follower_leaves_every_row_exactly_once(tmp_path: Path) -> None:
     seed = choose_seed()
     out = tmp_path / "faults.json"

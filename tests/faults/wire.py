@@ -13,6 +13,7 @@ import contextlib
 import re
 import socket
 import struct
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -22,6 +23,7 @@ from pydantic import SecretStr
 
 from tests.support.fakes import Tripwire
 from tiering.settings import Settings
+from tiering.stores.objects.directory import INCOMING
 from tiering.stores.objects.s3 import S3Objects
 
 _SSL_REQUEST = 80877103
@@ -218,6 +220,29 @@ def wire_s3(settings: Settings, wire: Tripwire) -> None:
     events = objects._client.meta.events
     events.register("before-send.s3", sending)
     events.register("response-received.s3", received)
+
+
+def wire_directory(lake: str, wire: Tripwire) -> None:
+    """Pass this process's operations on the files of a lake in a directory through the tripwire.
+
+    Python reports an operation before it happens. It counts as done at the thread's next report, which for a new file
+    comes before its folders are synced.
+    """
+    mine = threading.local()
+
+    def report(event: str, arguments: tuple[Any, ...]) -> None:
+        leave = vars(mine).pop("leave", None)
+        if leave:
+            leave()
+        if event not in ("open", "os.link", "os.remove"):
+            return
+        path = str(arguments[1 if event == "os.link" else 0])
+        if path.startswith(f"{lake}/{INCOMING}/"):
+            mine.leave = wire.enter(f"file.{event} incoming")
+        elif path.startswith(f"{lake}/") and path.endswith((".parquet", ".json", ".avro")):
+            mine.leave = wire.enter(f"file.{request_name(event, f'/lake/{path.removeprefix(lake)}')}")
+
+    sys.addaudithook(report)
 
 
 def request_name(method: str, url: str) -> str:

@@ -10,9 +10,11 @@ import multiprocessing
 import re
 import signal
 import socket
+import sys
 import threading
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from urllib.parse import urlsplit
 
 from tests.support.fakes import Tripwire
@@ -91,7 +93,9 @@ def _run(world, words, change, results, resumed):
     wire = Tripwire(pause) if resumed else Tripwire()
     wire.arm(change)
     settings = (world.site.directory / ".env").read_text()
-    for name in SERVERS:
+    if "TIERING_LAKE=" in settings:
+        sys.addaudithook(partial(_count_file_change, wire))
+    for name in filter(lambda name: f"TIERING_{name.upper()}=" in settings, SERVERS):
         port = urlsplit(world.site.setting(name)).port
         settings = re.sub(rf"(?<=127\.0\.0\.1:){port}\b", str(_start_relay(port, wire)), settings)
     site = Installation(world.directory / "killed")
@@ -99,6 +103,11 @@ def _run(world, words, change, results, resumed):
     (site.directory / ".env").write_text(settings)
     result = Context().run(site.tiering, *words)  # an empty context does not have the parent's connections
     results.send((result, len(wire.calls)))
+
+
+def _count_file_change(wire, event, arguments):
+    if event == "os.link" or (event == "os.remove" and str(arguments[0]).endswith(".parquet")):
+        wire.enter(event)
 
 
 def _start_relay(port, wire):

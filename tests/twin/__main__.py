@@ -19,7 +19,7 @@ from tests.twin.draw import FORMS, draw_history
 from tests.twin.run import run_history
 from tests.twin.world import Servers
 
-READS = dict.fromkeys(FORMS, 490) | {"documents": 430, "views": 250, "keys": 250, "updates": 250}
+READS = dict.fromkeys(FORMS, 490) | {"documents": 430, "views": 250, "keys": 250, "updates": 250, "directory": 250}
 """Enough for 400 comparisons. The other reads end in an error by design, or have nothing to compare."""
 
 

@@ -23,7 +23,9 @@ def check(history, servers):
 def test_a_short_random_history(form, servers):
     counts = check(draw_history(form, choose_seed(), reads=72), servers)
     tiers = {name.rpartition(", ")[2] for name in counts if name.startswith("compared")}
-    if form == "in-place":
+    if form == "directory":
+        assert "cold" in tiers
+    elif form == "in-place":
         assert counts["units: exported in place"]
         assert "cold" in tiers
     else:

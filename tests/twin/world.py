@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tempfile
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -62,8 +63,9 @@ class TwinEnvironment(SharedServerEnvironment):
     postgres: an asyncpg connection to the `hot` and to the `warm` database.
     """
 
-    def __init__(self, directory, servers, databases):
+    def __init__(self, directory, servers, databases, *, in_directory=False):
         super().__init__(directory, servers.stack, is_one_database=databases == 1)
+        self.in_directory = in_directory
         self.prefect = servers.prefect
         self._redis_url = servers.redis.url.get_secret_value()
         self._open = ExitStack()
@@ -94,6 +96,9 @@ class TwinEnvironment(SharedServerEnvironment):
 
     def write_settings(self, region, settings):
         more = {"redis_url": self._redis_url, "journal_dir": self.directory / "journal"}
+        if self.in_directory:
+            settings = {name: value for name, value in settings.items() if not re.search("^s3_|_bucket$|^backup", name)}
+            more["lake"] = self.directory / "冷 lake"
         return super().write_settings(region, settings | more)
 
     def install(self, name, entry, at):
@@ -161,17 +166,18 @@ class TwinEnvironment(SharedServerEnvironment):
             ("access-key-id", "access_key"),
             ("secret-access-key", "secret_key"),
         ):
-            properties[f"s3.{name}"] = self.site.setting(f"s3_{setting}")
+            if not self.in_directory:
+                properties[f"s3.{name}"] = self.site.setting(f"s3_{setting}")
         catalog = SqlCatalog("tiering", **properties)
         self._connections.callback(catalog.engine.dispose)
         return catalog
 
 
 @contextmanager
-def open_world(servers, databases):
+def open_world(servers, databases, *, in_directory=False):
     with (
         tempfile.TemporaryDirectory(prefix="tiering-twin-") as name,
-        closing(TwinEnvironment(Path(name), servers, databases)) as world,
+        closing(TwinEnvironment(Path(name), servers, databases, in_directory=in_directory)) as world,
     ):
         world.open()
         yield world

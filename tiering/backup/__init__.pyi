@@ -19,6 +19,7 @@ from .interface import RestoreResult as RestoreResult
 from .interface import StoreBackups as StoreBackups
 from .lake.backups import IN_PLACE as IN_PLACE
 from .lake.backups import LakeBackups as LakeBackups
+from .lake.backups import buckets_in_use as buckets_in_use
 from .lake.backups import buckets_of as buckets_of
 from .lake.inventory import LAKE as LAKE
 from .lake.inventory import InventoryVersion as InventoryVersion

@@ -19,7 +19,8 @@ from typing import IO, cast
 from urllib.parse import urlsplit
 
 from tiering.config.proxies import is_loopback
-from tiering.errors import AlreadyExists, BadArgument, NotFound, TieringError
+from tiering.errors import AlreadyExists, BadArgument, NotFound, SettingsError, TieringError
+from tiering.model.buckets import is_directory, parse_lake
 from tiering.policy.backups import parse_strategy
 from tiering.settings import RecoverySettings, Settings, configured_policies, load_recovery_settings, read_policies
 from tiering.stores.epochs import LEASES
@@ -72,6 +73,8 @@ def create_bucket(settings: Settings) -> None:
     if not settings.backup_dir:
         try:
             initialize_location(open_backup_location(settings))
+        except SettingsError as exc:
+            log.warning("%s", exc)
         except TieringError as exc:
             log.warning("bucket %s was not checked or created: %s", settings.backup_bucket, exc)
 
@@ -83,6 +86,10 @@ def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) 
     if isinstance(objects, BackupDirectory):
         with suppress(OSError):  # no embedded stack, or no such directory
             if objects.root.stat().st_dev == stack_dir.stat().st_dev:
+                location = str(objects.root)
+        lake = parse_lake(settings.lake) if settings.lake else ""
+        with suppress(OSError):
+            if is_directory(lake) and objects.root.stat().st_dev == Path(lake).stat().st_dev:
                 location = str(objects.root)
     elif objects.endpoint_url == settings.s3_url and _is_local_url(settings.s3_url):
         location = "this machine's object store"

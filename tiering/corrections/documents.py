@@ -374,5 +374,5 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
         join = "" if any(format_id(key).startswith("{") for key in keys) else "JOIN wanted USING (_id)"
         for batch in engine.sql(f'SELECT "delete file" AS file, _id FROM {files} {join}').to_arrow_reader():
             for row in batch.filter(is_among(batch["_id"], wanted)).to_pylist():
-                ids_by_unit.setdefault(by_name[row["file"]], []).append(id_key(parse_id(row["_id"])))
+                ids_by_unit.setdefault(by_name[reported_name(row["file"])], []).append(id_key(parse_id(row["_id"])))
     return ids_by_unit

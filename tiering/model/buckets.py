@@ -140,6 +140,11 @@ def is_directory(location: str) -> bool:
     return location.startswith("/")
 
 
+def describe_location(location: str) -> str:
+    """Return "directory PATH" or "bucket NAME", for messages."""
+    return f"{'directory' if is_directory(location) else 'bucket'} {location}"
+
+
 def location_url(location: str) -> str:
     """Return the URL of a directory or of `bucket/prefix`, which the URLs of its objects begin with."""
     return f"file://{location}" if is_directory(location) else f"s3://{location}"

@@ -24,6 +24,7 @@ from tiering.context import load_policies
 from tiering.errors import TieringError
 from tiering.hooks.loader import load_platform
 from tiering.model.backup import StoreName
+from tiering.model.buckets import is_directory
 from tiering.model.watched import Sample, Series
 from tiering.monitor.backups import collect_archive_gaps, collect_backups
 from tiering.monitor.data import (
@@ -107,6 +108,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
         if has_backups and (settings.backup_dir or settings.backup_s3_url):
             collectors["backups"] = BucketCollector(open_backup_location(settings), "backups", reuse_seconds)
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
+        directories += [Path(settings.lake_bucket, INCOMING)] if is_directory(settings.lake_bucket) else []
         collectors["disks"] = partial(collect_disks, directories)
         targets = [PolledStore(name, collect, every_seconds) for name, collect in collectors.items()]
         checks: list[Check] = [

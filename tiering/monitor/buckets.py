@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from tiering import errors
+from tiering.model.buckets import is_directory
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
-from tiering.onboarding import EXPIRY_HINT, describe_expiry, probe_store, used_buckets
+from tiering.onboarding import EXPIRY_HINT, describe_expiry, probe_store, require_suitable_stores, used_buckets
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import LAKE
@@ -20,7 +21,8 @@ def check_capabilities(settings: Settings, stores: Stores, unreachable: Collecti
     owner of the buckets.
     """
     for name, bucket in used_buckets(settings, stores).items():
-        if (server := f"s3/{bucket.bucket}") in unreachable:
+        server = bucket.bucket if is_directory(bucket.bucket) else f"s3/{bucket.bucket}"
+        if server in unreachable:
             continue
         try:
             yield from _probe(server, name, bucket)
@@ -31,6 +33,17 @@ def check_capabilities(settings: Settings, stores: Stores, unreachable: Collecti
             yield DoctorRemark(server, "probe", DoctorVerdict.NOT_CHECKED, text, exc.hint)
         except errors.TieringError as exc:
             yield DoctorRemark(server, "probe", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
+
+
+def check_lake_directory(stores: Stores) -> Iterator[DoctorRemark]:
+    """Check that the lake's directory is mounted, and that the policy asks for nothing that needs S3."""
+    stores.objects.require_bucket()
+    try:
+        require_suitable_stores(stores, [dataset for dataset in stores.policies.datasets if dataset.is_tiered])
+    except errors.Unsupported as exc:
+        yield DoctorRemark(stores.lake_bucket, "lake", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
+    else:
+        yield DoctorRemark(stores.lake_bucket, "lake", DoctorVerdict.OK, "mounted")
 
 
 def _probe(server: str, name: str, bucket: Bucket) -> Iterator[DoctorRemark]:

@@ -37,9 +37,10 @@ from tiering.lifecycle.schema import (
 )
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
+from tiering.model.buckets import is_directory
 from tiering.model.servers import BucketFacts
 from tiering.monitor.backup_trial import with_backup_trial
-from tiering.monitor.buckets import check_capabilities
+from tiering.monitor.buckets import check_capabilities, check_lake_directory
 from tiering.monitor.catalogs import check_catalogs
 from tiering.monitor.linked_rows import check_linked_rows
 from tiering.monitor.orchestration import SECRETS, examine_prefect
@@ -68,6 +69,7 @@ from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.monitor.subjects import check_subjects
 from tiering.monitor.unfinished import check_unfinished_work
 from tiering.monitor.waiting_rows import check_waiting_rows
+from tiering.policy.kinds import needs_files_bucket
 from tiering.policy.lint import LintSeverity
 from tiering.policy.usage import MONGODB, REDIS, keys_by_store
 from tiering.settings import Settings, load_settings, read_policies
@@ -242,10 +244,14 @@ def _missing_program(server: str, find: Callable[[], object]) -> Iterator[Doctor
 
 def _check_buckets(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:
     locked = locked_datasets(stores.policies)
-    yield from _run_check(f"s3/{settings.lake_bucket}", partial(_inspect_bucket, "lake", stores.objects, locked))
-    needs_versions = has_file_datasets(stores.policies)
-    inspect_files = partial(_inspect_bucket, "files", stores.files, needs_versions=needs_versions)
-    yield from _run_check(f"s3/{settings.files_bucket}", inspect_files)
+    if is_directory(settings.lake_bucket):
+        yield from _run_check(settings.lake_bucket, partial(check_lake_directory, stores))
+    else:
+        yield from _run_check(f"s3/{settings.lake_bucket}", partial(_inspect_bucket, "lake", stores.objects, locked))
+    if needs_files_bucket(stores.policies):
+        needs_versions = has_file_datasets(stores.policies)
+        inspect_files = partial(_inspect_bucket, "files", stores.files, needs_versions=needs_versions)
+        yield from _run_check(f"s3/{settings.files_bucket}", inspect_files)
     if backed_up_stores(settings):
         name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
         yield from _run_check(name, partial(_check_backup_location, name, settings, stack_dir))

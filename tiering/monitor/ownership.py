@@ -23,6 +23,7 @@ from tiering.context import load_policies
 from tiering.embedded import PORT_NAMES, StackState
 from tiering.model import Form, Tier
 from tiering.model.backup import StoreName
+from tiering.model.buckets import is_directory
 from tiering.model.text import plural
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.settings import Settings, load_settings
@@ -30,6 +31,7 @@ from tiering.stores.opening import Stores, open_stores
 from tiering.stores.owner.guard import OwnerSurvey
 from tiering.stores.owner.plan import GUIDE, LAKE, RefusalKind
 
+_KEEP_LAKE_HINT = "Back up that directory, or move it to a bucket with `tiering lake move s3://BUCKET/PREFIX`."
 _KEEP_FOLDER_HINT = (
     f"Do not delete that folder. Bring the rows back with `tiering untier DATASET`, or move the lake ({GUIDE})."
 )
@@ -66,9 +68,18 @@ def describe_uncompared(stores: Stores, survey: OwnerSurvey) -> str:
 def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:
     """Warn about rows from an external database whose only copy is in the embedded S3 server's directory.
 
-    There is no warning if the Parquet files on S3 are backed up elsewhere.
+    The same goes for any rows in a lake that is a directory. There is no warning if the Parquet files are backed up
+    elsewhere.
     """
-    if not (forms := _external_forms(settings, stack_dir)):
+    if is_directory(settings.lake_bucket):
+        forms = {Form.TABLE, Form.DOCUMENTS}
+        place = Path(settings.lake_bucket)
+        hint = _KEEP_LAKE_HINT
+    else:
+        forms = _external_forms(settings, stack_dir)
+        place = stack_dir.resolve()
+        hint = _KEEP_FOLDER_HINT
+    if not forms:
         return
     if (
         StoreName.LAKE in backed_up_stores(settings)
@@ -80,8 +91,8 @@ def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iter
         with suppress(errors.NotFound):  # nothing is installed
             units = stores.ledger.units(dataset.name, fingerprints=False) if dataset.form in forms else ()
             if row_count := sum(unit.row_count for unit in units if unit.tier is Tier.COLD):
-                text = f"the only copy of {plural(row_count, 'cold row')} of {dataset.name} is in {stack_dir.resolve()}"
-                yield DoctorRemark(dataset.name, "only copy", DoctorVerdict.LIMIT, text, _KEEP_FOLDER_HINT)
+                text = f"the only copy of {plural(row_count, 'cold row')} of {dataset.name} is in {place}"
+                yield DoctorRemark(dataset.name, "only copy", DoctorVerdict.LIMIT, text, hint)
 
 
 def _external_forms(settings: Settings, stack_dir: Path) -> set[Form]:

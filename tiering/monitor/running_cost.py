@@ -64,7 +64,7 @@ def collect_running_cost(settings: Settings, stores: Stores) -> RunningCost:
             monthly_archive_bytes += archive_bytes.get(rules.store, 0) * (MONTH / rules.log_window)
     estimator = _build_estimator(settings, stores, text, sizes)
     lake_sizes = next((source for source in sizes.sources if source.store is StoreName.LAKE), None)
-    lake_gib = download_price(prices, "lake", settings.s3_url)
+    lake_gib = download_price(prices, "lake", stores.objects.endpoint_url)
     vault_gib = _vault_price(settings, stores)
     datasets = stores.policies.datasets
     downloads = price_downloads(estimator, monthly_archive_bytes, lake_sizes, vault_gib=vault_gib, lake_gib=lake_gib)

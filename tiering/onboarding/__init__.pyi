@@ -3,11 +3,13 @@ from .buckets import EXPIRY_HINT as EXPIRY_HINT
 from .buckets import describe_expiry as describe_expiry
 from .buckets import prepare_backup_location as prepare_backup_location
 from .buckets import probe_store as probe_store
+from .buckets import require_capable_buckets as require_capable_buckets
 from .buckets import used_buckets as used_buckets
 from .existing_policy import ExistingPolicy as ExistingPolicy
 from .init import inspect_databases as inspect_databases
 from .install import install_policy as install_policy
 from .lake_directory import initialize_lake as initialize_lake
+from .lake_directory import require_suitable_stores as require_suitable_stores
 from .plan.time_columns import TimeColumn as TimeColumn
 from .stores.sampling import infer_time_field as infer_time_field
 from .uninstall import find_uninstall_obstacles as find_uninstall_obstacles

@@ -8,30 +8,42 @@ from pathlib import Path
 from tiering import errors
 from tiering.model import Dataset, Form
 from tiering.model.buckets import is_directory, parse_lake
+from tiering.policy.kinds import list_s3_needs
+from tiering.stores.hints import NEEDS_S3_HINT
 from tiering.stores.objects.client import FILES_BUCKET_HINT
-from tiering.stores.objects.lake_directory import NEEDS_S3_HINT, LakeDirectory
+from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.opening import Stores
 
 
-def require_suitable_stores(stores: Stores, datasets: Sequence[Dataset], *, enables_lock: bool) -> None:
-    """Raise Unsupported if the policy asks for something that needs an S3 bucket, and there is none."""
+def require_suitable_stores(stores: Stores, datasets: Sequence[Dataset], *, enables_lock: bool = False) -> None:
+    """Raise Unsupported if the policy asks for something that needs an S3 bucket, and there is none.
+
+    The same goes for a path that the database cannot record.
+    """
     for dataset in datasets:
         if dataset.form is Form.FILES and not stores.files.bucket:
             cause = "a dataset of files needs an S3 bucket of its own, and none is configured"
             raise errors.Unsupported("install", dataset.name, cause, FILES_BUCKET_HINT)
     if not is_directory(stores.lake_bucket):
         return
+    if not stores.lake_bucket.isascii():
+        _require_utf8(stores)
     if enables_lock:
         stores.objects.enable_object_lock()
     needs = ["`regions` needs buckets to mirror"] if stores.policies.regions else []
     for dataset in datasets:
-        if dataset.has_rows and dataset.lock:
-            needs.append(f"`lock` of {dataset.name} needs S3 Object Lock")
-        if dataset.has_rows and dataset.storage:
-            needs.append(f"`storage` of {dataset.name} needs S3's storage classes")
+        needs += list_s3_needs(dataset)
     if needs:
         cause = f"the lake is the directory {stores.lake_bucket}, but {', and '.join(needs)}"
         raise errors.Unsupported("install", "the policy", cause, NEEDS_S3_HINT)
+
+
+def _require_utf8(stores: Stores) -> None:
+    with stores.warm.transaction("inspect", stores.warm.name, read_only=True) as connection:
+        encoding = connection.get_parameter_status("server_encoding")
+    if encoding != "UTF8":
+        cause = f"the path is recorded in the database, whose encoding {encoding} may lack its characters"
+        raise errors.Unsupported("use", stores.lake_bucket, cause, "Set TIERING_LAKE to a path of ASCII characters.")
 
 
 def prepare_first_lake(stores: Stores, note: Callable[[str], None]) -> None:

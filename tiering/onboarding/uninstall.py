@@ -18,6 +18,7 @@ from tiering.lifecycle import list_databases, retry_conflicts
 from tiering.lifecycle.documents import BOOKKEEPING_COLLECTIONS, read_ownership
 from tiering.lifecycle.integrity import require_reconciled, stores_of
 from tiering.model import Form, Tier
+from tiering.model.buckets import describe_location
 from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.model.text import plural
 from tiering.onboarding.stores import installed
@@ -100,7 +101,8 @@ def run_uninstall(stores: Stores, actor: str) -> list[str]:
     if stores.hot_documents.is_configured:
         _remove_from_mongo(stores)
     leftovers = [text for database in list_databases(stores) for text in _remove_from_postgres(stores, database, names)]
-    return [*leftovers, f"The bucket {stores.lake_bucket} and the backups stay, with copies of rows that had moved."]
+    place = describe_location(stores.lake_bucket)
+    return [*leftovers, f"The {place} and the backups stay, with copies of rows that had moved."]
 
 
 def _remove_from_mongo(stores: Stores) -> None:

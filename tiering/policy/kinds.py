@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing_extensions import override
 
-from tiering.model import Dataset, Policies
+from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
 from tiering.model.kinds import select_by_kind
 from tiering.policy.usage import MONGODB
@@ -81,6 +81,21 @@ def applies_to(flow: str, dataset: Dataset) -> bool:
     if flow == "compact":
         return applies_to("warm_to_cold", dataset)
     return flow in rules_of(dataset).flows and bool(getattr(dataset.policy, _AGE_OF_FLOW[flow]))
+
+
+def needs_files_bucket(policies: Policies) -> bool:
+    """Return whether the files bucket is in use: for datasets of files, or for the heartbeats that time a mirror."""
+    return bool(policies.regions) or any(dataset.form is Form.FILES for dataset in policies.datasets)
+
+
+def list_s3_needs(dataset: Dataset) -> list[str]:
+    """Describe the keys of a table or collection that a lake in a directory cannot honor."""
+    needs = []
+    if dataset.has_rows and dataset.lock:
+        needs.append(f"`lock` of {dataset.name} needs S3 Object Lock")
+    if dataset.has_rows and dataset.storage:
+        needs.append(f"`storage` of {dataset.name} needs S3's storage classes")
+    return needs
 
 
 def row_datasets(policies: Policies) -> list[Dataset]:

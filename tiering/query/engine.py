@@ -298,7 +298,7 @@ class ColumnDefaults:
 
 
 def _file_condition(files: Sequence[str]) -> str:
-    names = [quote_literal(duck.reported_name(file)) for file in files]
+    names = [quote_literal(name) for name in dict.fromkeys((*files, *map(duck.reported_name, files)))]
     return f'list_contains([{", ".join(names)}]::VARCHAR[], "lake file")'
 
 

@@ -30,6 +30,7 @@ from tiering import errors
 from tiering.backup.plan import first_beat, next_beat, plan_resume
 from tiering.context import load_policies
 from tiering.model.recovery import Beat
+from tiering.policy.kinds import needs_files_bucket
 from tiering.process.service import Reporter, Service
 from tiering.recovery.baseline import update_baseline
 from tiering.recovery.notify import Notice, send_notification
@@ -241,7 +242,7 @@ class HeartbeatWriter:
 
 
 def open_beat_ledgers(stores: Stores) -> list[BeatLedger]:
-    """Return a heartbeat reader and writer for each separately backed-up server, and for the files bucket."""
+    """Return a heartbeat reader and writer for each separately backed-up server, and for any files bucket."""
     ledgers: list[BeatLedger] = []
     if _server_address(stores.hot.url) == _server_address(stores.warm.url):
         ledgers.append(PostgresBeats("postgresql/main", stores.hot))
@@ -256,7 +257,9 @@ def open_beat_ledgers(stores: Stores) -> list[BeatLedger]:
             ledgers.append(MongoBeats("mongodb/warm", warm))
     if stores.heat.url is not None:
         ledgers.append(RedisBeats("redis/main", stores.heat.url))
-    return [*ledgers, ObjectBeats("application_data/main", stores.files)]
+    if needs_files_bucket(stores.policies):
+        ledgers.append(ObjectBeats("application_data/main", stores.files))
+    return ledgers
 
 
 def _server_address(url: SecretStr) -> str:

@@ -17,3 +17,4 @@ MOVED_LAKE_HINT = (
     "Correct TIERING_LAKE or TIERING_LAKE_BUCKET. If you have moved Tiering's data files to that location, run "
     "`tiering reconcile`."
 )
+NEEDS_S3_HINT = "Remove that key from the policy file, or keep the lake on S3."

@@ -17,7 +17,7 @@ from tiering.settings import RegionSettings, Settings, load_region_settings
 from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.ledger.units import Ledger
 from tiering.stores.mongo.opening import open_documents
-from tiering.stores.objects.backups import open_backup_location
+from tiering.stores.objects.backups import has_backup_location, open_backup_location
 from tiering.stores.objects.opening import open_region_bucket, open_unguarded_bucket
 from tiering.stores.objects.ownership import require_own_bucket
 from tiering.stores.owner.guard import Ownership
@@ -66,7 +66,7 @@ class Stores:
     database.
     """
     open_backups: Callable[[int], tuple[ObjectStore, Keyring] | None] = lambda timeout_seconds: None
-    """Returns the backup location and its keys, or None if no backup key is configured."""
+    """Returns the backup location and its keys, or None if the key or the location is not configured."""
     region: str = ""
     platform_url: SecretStr | None = None
     """The URL of TradingAgents-CN's own MongoDB. Documents archived from it are stored in the dataset `originals`."""
@@ -183,7 +183,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
 def _open_backups(settings: Settings, guard: BeforeWrite, timeout_seconds: int) -> tuple[ObjectStore, Keyring] | None:
     from tiering.stores.keyring import Keyring  # deferred: most commands need no cryptography
 
-    if not settings.backup_key:
+    if not (settings.backup_key and has_backup_location(settings)):
         return None
     keys = Keyring(settings.backup_key)
     keys.newest_key()

@@ -200,7 +200,7 @@ class ObjectStore(Protocol):
 @runtime_checkable
 class Bucket(ObjectStore, Protocol):
     """The full interface of an S3 bucket, as used for the cold tier, for the application's files and for their
-    replicas.
+    replicas. A lake in a directory implements it too.
 
     An instance is immutable and hashable. The implementation in `objects/` documents the arguments and errors.
     """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -40,6 +41,8 @@ S3_CUT = "S3 connections cut"
 MONGO_KILLED = "MongoDB killed"
 MONGO_CUT = "MongoDB connections cut"
 ALL = (POSTGRES_KILLED, S3_KILLED, POSTGRES_CUT, S3_CUT)
+UNMOUNTED = "directory unmounted"
+OF_A_DIRECTORY = (POSTGRES_KILLED, POSTGRES_CUT, UNMOUNTED)
 SERVICES = {POSTGRES_KILLED: "postgres", S3_KILLED: "s3", MONGO_KILLED: "mongo"}
 
 
@@ -47,7 +50,24 @@ def strike(outage: str, ground: OutageTarget, job: Job, dice: random.Random) -> 
     """Let it happen while one mover works; return what went wrong beyond a clear error, empty if nothing."""
     if outage in SERVICES:
         return _kill_server(SERVICES[outage], ground, job, dice)
+    if outage == UNMOUNTED:
+        return _unmount(ground, job, dice)
     return _cut(outage, ground, job, dice)
+
+
+def _unmount(ground: OutageTarget, job: Job, dice: random.Random) -> str:
+    """Leave an empty mount point in place of the lake for a while."""
+    lake = Path(ground.settings.lake_bucket)
+    child = mover.start(ground.settings, ground.policies, job, ground.log)
+    mover.await_ready(child)
+    time.sleep(dice.uniform(0, 0.25))
+    away = lake.rename(lake.with_name("unmounted"))
+    lake.mkdir()
+    time.sleep(dice.uniform(0, 0.5))
+    lake.rename(tempfile.mkdtemp(dir=lake.parent))  # a mount hides what was written to the mount point
+    away.rename(lake)
+    outcome = mover.wait(child)
+    return outcome.message if outcome.ending == "bug" else ""
 
 
 def _kill_server(service: str, ground: OutageTarget, job: Job, dice: random.Random) -> str:

@@ -34,6 +34,7 @@ from tiering.lifecycle import install
 from tiering.model import Dataset, Policies, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
+from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.opening import Stores, open_stores
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ WORKS_OF_ACTIVITY = {
     FINISH: 1,
 }
 WORKS_OF_AUDIT = {work: weight for work, weight in WORKS_OF_ACTIVITY.items() if work != Transition.ARCHIVE}
-OF_THE_LAKE = ("s3.", "warm.catalog", "hot.connect merge", "warm.connect merge", "hot.COPY")
+OF_THE_LAKE = ("s3.", "file.", "warm.catalog", "hot.connect merge", "warm.connect merge", "hot.COPY")
 """Calls that a merge or a sweep makes only of cold units."""
 UNPREPARED_FROM = 400
 
@@ -209,6 +210,8 @@ def open_ground(
     seed: int,
     kills: Mapping[str, int],
     surround: Callable[[Settings], str] = _as_owner,
+    *,
+    in_directory: bool = False,
 ) -> Iterator[TableFaultTarget]:
     """Make fresh databases and buckets, seed the units, start the writers; stop and drop all of it at the end.
 
@@ -227,6 +230,10 @@ def open_ground(
     policies = replace(policies, datasets=tuple(changed))
     is_locked = any(d.lock for d in changed if d.name == shape.dataset)
     settings = _create(stack, names, bucket, is_locked=is_locked, is_versioned=shape is not BARS)
+    if in_directory:
+        lake = LakeDirectory(directory / f"{name} 湖")
+        lake.initialize()
+        settings = settings.model_copy(update={"lake": lake.bucket, "lake_bucket": lake.bucket})
     # By another name of the same host: the library shares one client per address, and forked movers must not
     # share the parent's open connections.
     own = settings.model_copy(update={"s3_url": settings.s3_url.replace("127.0.0.1", "localhost")})
@@ -332,4 +339,7 @@ MODES = (
     _kind("two databases", WORKS, BARS, two=True),
     _kind("user activity", WORKS_OF_ACTIVITY, ACTIVITY, two=True, share=0.2),
     _kind("audit log", WORKS_OF_AUDIT, AUDIT, two=False, share=0.2),
+    GroundKind(
+        "directory", WORKS, outages.OF_A_DIRECTORY, functools.partial(open_ground, BARS, False, in_directory=True), 0.2
+    ),
 )

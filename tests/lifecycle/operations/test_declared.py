@@ -36,7 +36,7 @@ BEGUN_BY = {
     Operation.ERASE: "erase",
     Operation.FINISH_ERASURES: "mirror",
     Operation.REAPPLY_ERASURES: "reconcile",
-    Operation.RECONCILE: "reconcile, recover, rebuild, failover, failback, guard, "
+    Operation.RECONCILE: "reconcile, lake move, recover, rebuild, failover, failback, guard, "
     "flow reconcile, flow recover, flow failover, flow failback",
     Operation.ADOPT: "adopt copy, adopt follow, adopt restore, adopt switch, adopt back, flow adopt",
     Operation.TRIM: "gateway trim, flow trim",
@@ -86,6 +86,7 @@ OWN_CALLS = {
     "erasure/rounds.py": "the marks and the cache must precede the certificate",
     "repair/api.py": "refuses before the side copy is restored, which takes long",
     "recovery/reconcile/api.py": "the cache must precede the commit that lets moves resume",
+    "recovery/lake_move.py": "a resumed move has itself declared the divergence",
     "recovery/recover.py": "a recovery replaces servers",
     "recovery/finish.py": "a recovery replaces servers",
     "regions/reconcile.py": "a failover replaces servers",

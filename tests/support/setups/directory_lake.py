@@ -1,4 +1,4 @@
-"""An installation whose lake is a directory, with a table of orders, their items, and plain copies of both."""
+"""An installation whose lake is a directory, with a table of orders and a plain copy of it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ history: {warm_to_cold: 90d, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
   orders: {class: history, table: public.orders, hot: postgresql, warm: postgresql, time_column: at, key: [id],
-           unit: 1mo, subject: buyer, cold_rows: read}
+           unit: 1mo, subject: buyer}
 """
 FOLDER = "我的 项目 (it's, new)"
-OLD_MONTHS = 3
 
 
 class DirectoryInstallation(Installation):
@@ -47,6 +46,11 @@ class DirectoryInstallation(Installation):
         """Set variables in `.env`. A later line overrides an earlier one."""
         with (self.directory / ".env").open("a") as file:
             file.writelines(f'TIERING_{name.upper()}="{value}"\n' for name, value in values.items())
+
+    def reach_s3(self, settings):
+        """Set the address and the keys of an S3 server."""
+        keys = {name: getattr(settings, name).get_secret_value() for name in ("s3_access_key", "s3_secret_key")}
+        self.configure(s3_url=settings.s3_url, **keys)
 
     def set_policy(self, *replacements):
         text = POLICY

@@ -6,8 +6,8 @@ metadata file (its catalog pointer).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -21,20 +21,24 @@ from tiering.backup.chunk_checks import verify_changes
 from tiering.backup.hints import LIST_BACKUPS_HINT, OTHER_BACKUP_HINT
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.lake.checks import prove_inventory
-from tiering.backup.lake.inventory import read_inventory
+from tiering.backup.lake.inventory import LAKE, read_inventory
 from tiering.backup.lake.restore import restore_in_place
 from tiering.backup.lake.take import take_inventory
 from tiering.backup.lake.upload import find_lost_buckets, upload_inventory
 from tiering.backup.vault.opening import open_bucket
-from tiering.embedded import scratch_objects
-from tiering.errors import AccessDenied, BadArgument, HeldError, NotFound, PermanentError, StoreUnavailable
+from tiering.context import load_policies
+from tiering.embedded import scratch_directory, scratch_objects
+from tiering.errors import AccessDenied, BadArgument, HeldError, NotFound, PermanentError, PolicyError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
+from tiering.model.buckets import is_directory
 from tiering.model.recovery import Defect
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import parse_instant
+from tiering.policy.kinds import needs_files_bucket
 from tiering.settings import Settings, load_settings
 from tiering.stores.ledger.lake_catalog import read_table_pointers
 from tiering.stores.ledger.schema import LedgerDatabase
+from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import Bucket
 
@@ -59,7 +63,7 @@ class LakeBackups(StoreBackups):
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
-        buckets = buckets_of(settings)
+        buckets = buckets_in_use(settings)
         names = {role: bucket.bucket for role, bucket in buckets.items()}
         with closing(LedgerDatabase(settings.warm_pg_url)) as warm:
             return take_inventory(
@@ -192,12 +196,22 @@ class LakeBackups(StoreBackups):
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         backup = self.newest_entry(at).backup
-        with scratch_objects(self.scratch_dir) as endpoint:
-            result = upload_inventory(
-                self.catalogue.vault, backup, _open_recorded_buckets(backup, (*endpoint, REGION)), with_attributes=False
-            )
-            facts = {"objects": result.objects, "bytes": result.size_bytes, "uncopied": backup.facts["uncopied_count"]}
-            facts.update(zip(("s3_url", "s3_access_key", "s3_secret_key"), endpoint, strict=True))
+        with ExitStack() as scratch:
+            buckets: dict[str, Bucket] = {}
+            facts: dict[str, Any] = {}
+            names = _recorded_names(backup)
+            if is_directory(names.get(LAKE, "")):
+                folder = scratch.enter_context(scratch_directory(self.scratch_dir, "tiering-scratch-"))
+                lake = LakeDirectory(folder.absolute() / "lake")
+                lake.initialize()
+                buckets[LAKE] = lake
+                facts |= {"directory": lake.bucket, "recorded_directory": names.pop(LAKE)}
+            if names:
+                endpoint = scratch.enter_context(scratch_objects(self.scratch_dir))
+                buckets |= _open_buckets(names, (*endpoint, REGION))
+                facts.update(zip(("s3_url", "s3_access_key", "s3_secret_key"), endpoint, strict=True))
+            result = upload_inventory(self.catalogue.vault, backup, buckets, with_attributes=False)
+            facts |= {"objects": result.objects, "bytes": result.size_bytes, "uncopied": backup.facts["uncopied_count"]}
             yield RestoredStore(self.store, self.source, backup.began_at, SecretStr(""), None, backup.backup_id, facts)
 
     @override
@@ -215,17 +229,42 @@ class LakeBackups(StoreBackups):
 
 
 def buckets_of(settings: Settings) -> dict[str, Bucket]:
-    """Open the S3 bucket for Parquet files (key "lake") and the bucket for the application's files (key "files")."""
-    return {"lake": open_bucket(settings, settings.lake_bucket), "files": open_bucket(settings, settings.files_bucket)}
+    """Open the lake (key "lake") and, if one is configured, the bucket for the application's files (key "files")."""
+    names = {LAKE: settings.lake_bucket, "files": settings.files_bucket}
+    return {role: open_bucket(settings, name) for role, name in names.items() if name}
+
+
+def buckets_in_use(settings: Settings) -> dict[str, Bucket]:
+    """Like `buckets_of`, but leave out a files bucket that the policy does not need, unless it exists."""
+    buckets = buckets_of(settings)
+    with suppress(PolicyError):  # an invalid policy file must not stop backups
+        if "files" in buckets and not needs_files_bucket(load_policies(settings.policies)):
+            try:
+                buckets["files"].require_bucket()
+            except (NotFound, AccessDenied):
+                del buckets["files"]
+    return buckets
 
 
 def _open_recorded_buckets(backup: Backup, endpoint: Endpoint) -> dict[str, Bucket]:
     """Open the buckets named in a backup at `endpoint`, keyed by role ("lake" or "files")."""
+    names = _recorded_names(backup)
+    if is_directory(names.get(LAKE, "")):
+        hint = f"Restore it `{IN_PLACE}`. `tiering lake move` can then move the lake to a bucket."
+        raise BadArgument("restore", backup.backup_id, "this is the backup of a lake in a directory", hint)
+    return _open_buckets(names, endpoint)
+
+
+def _recorded_names(backup: Backup) -> dict[str, str]:
     names: Any = backup.facts["buckets"]
     if not names:
         raise PermanentError(
             "restore", backup.backup_id, "the backup does not record the names of its buckets", OTHER_BACKUP_HINT
         )
+    return dict(names)
+
+
+def _open_buckets(names: Mapping[str, str], endpoint: Endpoint) -> dict[str, Bucket]:
     url, access_key, secret_key, region = endpoint
     return {role: S3Objects(url, name, access_key, secret_key, region) for role, name in names.items()}
 

@@ -111,6 +111,8 @@ def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str
     lost_roles = []
     for role, bucket in buckets.items():
         keys = {version.key for version in versions if version.is_current and version.bucket == role}
+        if role != LAKE and not keys:  # only some installations have a files bucket
+            continue
         # Ownership records are not data, so they do not show that a bucket has survived.
         keys = {key for key in keys if not key.startswith(OWNER_PREFIX)}
         keys = {key for key in keys if role == LAKE and key.startswith(f"{LAKE}/")} or keys

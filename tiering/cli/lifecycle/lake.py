@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -58,6 +59,48 @@ def init(
 
     document = {"lake": initialize_lake(directory)}
     output.emit(document, as_json, output.record_table("", document))
+
+
+@lake_app.command("move")
+def move(
+    target: Annotated[str, typer.Argument(help="The new location: s3://bucket/prefix, or an absolute path.")],
+    as_json: Json = False,
+) -> None:
+    """Move the lake from its directory to a bucket or another directory.
+
+    The command copies and verifies every file, writes the new TIERING_LAKE to `.env`, and updates Tiering's records.
+    The target must be empty. The old files stay until you delete them. If the command is interrupted, run it again. See
+    docs/reference/object-stores.md#moving-the-lake.
+
+    Examples:
+        tiering lake move s3://company-archive/orders
+    """
+    from tiering.cli.reconcile import reconciled_tables
+    from tiering.config.env_file import save_variables
+    from tiering.erasure.api import reapply_erasures
+    from tiering.onboarding import require_suitable_stores, used_buckets
+    from tiering.recovery import copy_lake, run_reconciliation
+    from tiering.settings import ENV_FILE, load_settings, read_variables, with_lake
+    from tiering.stores.opening import open_stores
+
+    new_settings = with_lake(load_settings(), target)
+    document: dict[str, object] = {"lake": target}
+    with open_current_stores() as stores, open_stores(new_settings, stores.policies) as new_stores:
+        used_buckets(new_settings, new_stores)  # refuses a target that overlaps the backups or the files
+        require_suitable_stores(new_stores, ())
+        if stores.lake_bucket != new_stores.lake_bucket:
+            with output.progress("copying") as advance:
+                document |= asdict(copy_lake(stores, new_stores.objects, actor(), advance))
+            save_variables(ENV_FILE, {"TIERING_LAKE": target})
+            output.note(f"Delete {stores.lake_bucket} after the move: erasures and expiry no longer reach its files.")
+        result = run_reconciliation(new_stores, parse_time_option(None), actor(), reapply_erasures)
+    tables = reconciled_tables(result) if result.losses else ()
+    output.emit(document | asdict(result), as_json, output.record_table("", document), *tables)
+    if read_variables()[1].get("TIERING_LAKE", target) != target:
+        output.note("Run `unset TIERING_LAKE`, because the exported value overrides the new one in `.env`.")
+    output.note("Give the new TIERING_LAKE to your application and to other machines, and restart what is running.")
+    if result.losses:
+        raise typer.Exit(output.DIFFERENCES)
 
 
 @lake_app.command("tables")

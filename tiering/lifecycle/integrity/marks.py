@@ -26,9 +26,12 @@ from tiering.lifecycle.plan import marks
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, WARM_MONGO
 from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, open_mark_holders
 from tiering.model import Dataset
+from tiering.model.buckets import is_directory
 from tiering.model.kinds import select_by_kind
 from tiering.model.marks import SEQUENCES, Divergence, DivergenceKind, Mark
+from tiering.stores.hints import MOVED_LAKE_HINT
 from tiering.stores.ledger import marks as mark_ledger
+from tiering.stores.ledger.installation import sample_lake_file
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket
@@ -74,6 +77,17 @@ def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = 
     """
     if not stores.is_reconciling:
         _MarkCheck(stores, needs, is_thorough=True).require_owner(operation).require_no_divergence(operation)
+        if is_directory(stores.lake_bucket):
+            _require_recorded_directory(stores, operation)
+
+
+def _require_recorded_directory(stores: Stores, operation: str) -> None:
+    """Refuse an operation if the lake's directory was renamed, because all recorded files would seem to be gone."""
+    with stores.warm.transaction("locate", "the lake", read_only=True) as connection:
+        location = sample_lake_file(connection)
+    if location and not location.startswith(stores.location("lake/")):
+        cause = f"the recorded file {location} is not in the configured lake {stores.lake_bucket}"
+        raise errors.NotReconciled(operation, "refused", cause, MOVED_LAKE_HINT)
 
 
 def warn_if_diverged(stores: Stores) -> None:

@@ -14,9 +14,10 @@ from functools import partial
 from multiprocessing.pool import ThreadPool
 from typing import TYPE_CHECKING, TypeVar
 
-from tiering.errors import SettingsError, StoreUnavailable, TieringError
+from tiering.errors import SettingsError, StoreUnavailable, TieringError, Unsupported
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.marks import LAKE
+from tiering.model.buckets import is_directory
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import registrations
 from tiering.stores.opening import Stores
@@ -55,6 +56,12 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
         NotOwner, NotReconciled: This database's Iceberg metadata may be outdated, as in a staging copy or after a
             restore.
     """
+    if is_directory(stores.lake_bucket):
+        cause = "the lake is a directory, which the engines that use another catalog cannot be assumed to reach"
+        hint = (
+            "Move the lake to a bucket with `tiering lake move s3://BUCKET/PREFIX`, or read it through its own catalog."
+        )
+        raise Unsupported("register the lake in", catalog_name, cause, hint)
     catalog = _open_catalog(stores, catalog_name, namespace)
     marks.require_reconciled(stores, "lake register", needs=[LAKE])
     # An engine that uses the external catalog must not be able to delete the table's files.

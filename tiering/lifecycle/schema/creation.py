@@ -15,6 +15,7 @@ from tiering.lifecycle.schema.hot_table import missing_tables_remedy
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.model.buckets import IF_NONE_MATCH
 from tiering.model.text import plural
+from tiering.policy.kinds import needs_files_bucket
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import FILES
@@ -109,7 +110,7 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
     """
     locked_names = locked_datasets(stores.policies)
     for bucket, is_lake in ((stores.objects, True), (stores.files, False)):
-        if not (is_lake or has_file_datasets(stores.policies)):
+        if not (is_lake or needs_files_bucket(stores.policies)):
             continue
         try:
             exists, is_versioned, _ = bucket.describe_bucket()
@@ -123,7 +124,7 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
             elif not exists or not (is_lake or is_versioned):
                 # Elsewhere, versioning ends create-only writes (OSS, COS) or cannot be listed (Google).
                 is_standard = bucket.endpoint.create_only == IF_NONE_MATCH
-                versioned = is_standard or not is_lake
+                versioned = is_standard or (not is_lake and has_file_datasets(stores.policies))
                 bucket.ensure_bucket(versioned=versioned, lockable=is_lake and bool(locked_names))
             elif is_lake and locked_names and not enables_lock and not bucket.is_lockable():
                 text = "bucket %s has no Object Lock, which %s needs: run `tiering install --enable-object-lock`"

@@ -16,11 +16,14 @@ from tiering import errors
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.schema import late_writes
 from tiering.model import Column, Dataset, Form, Reason
+from tiering.model.buckets import is_directory
 from tiering.model.text import plural
 from tiering.policy.inventory import TablePart
+from tiering.policy.kinds import list_s3_needs
 from tiering.policy.obstacles import Obstacle, reject_blocking
 from tiering.policy.spans import unit_bounds
 from tiering.stores.advisory_locks import Lock
+from tiering.stores.hints import NEEDS_S3_HINT
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, owner_partitions, partitions
 from tiering.stores.postgres.catalog_cache import cache_catalog
@@ -291,7 +294,13 @@ def require_admissible(stores: Stores, dataset: Dataset) -> None:
 
 
 def require_movable(stores: Stores, dataset: Dataset) -> None:
-    """Raise SchemaMismatch, listing all causes, if it is unsafe to move rows of a table or its child tables."""
+    """Raise SchemaMismatch, listing all causes, if it is unsafe to move rows of a table or its child tables.
+
+    Raise Unsupported if the policy has come to need S3 since `tiering install` accepted a directory as the lake.
+    """
+    if is_directory(stores.lake_bucket) and (needs := list_s3_needs(dataset)):
+        cause = f"the lake is the directory {stores.lake_bucket}, but {needs[0]}"
+        raise errors.Unsupported("move rows of", dataset.name, cause, NEEDS_S3_HINT)
     if dataset.form is Form.TABLE and not dataset.parent:  # a child's own moves do not touch the owner's table
         with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection, cache_catalog(connection):
             reject_blocking("move rows of", dataset.name, find_family_obstacles(connection, dataset))

@@ -1,7 +1,8 @@
 """An fsspec file system that lets DuckDB read Parquet files from S3 through botocore.
 
 It is used if DuckDB's own S3 client, the extension httpfs, is not installed. It is also used with temporary
-credentials, because httpfs cannot renew them during a long query.
+credentials, because httpfs cannot renew them during a long query, and for a directory that a drill has restored
+to another path.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ def _as_connection_error(path: str) -> Iterator[None]:
 class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
     """A read-only fsspec file system for one bucket. Objects never change, so their sizes are cached."""
 
-    protocol = "s3"
     cachable = False
 
     def __init__(self, objects: Bucket) -> None:
         super().__init__()
+        self.protocol = objects.location("").partition(":")[0]
         self._objects = objects
         self._stat = cache(objects.stat)
 

@@ -23,10 +23,11 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.config.proxies import exempt_own_servers, own_host
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import describe_location
 from tiering.model.time_settings import TimeSettings
 from tiering.settings import read_ca_bundle
 from tiering.stores.hints import MOVED_LAKE_HINT
+from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.ports import Bucket, S3Credentials
 
 Connection = duckdb.DuckDBPyConnection
@@ -123,7 +124,7 @@ def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: Bucket, fil
         NotReconciled: A file is not in the bucket.
     """
     if foreign_file := next((file for file in files if not file.startswith(objects.location(""))), None):
-        cause = f"this data file is not in the configured lake {objects.bucket}"
+        cause = f"this data file is not in the configured {describe_location(objects.bucket)}"
         raise errors.NotReconciled("read", foreign_file, cause, MOVED_LAKE_HINT)
     connect_to_lake(connection, objects)
 
@@ -140,18 +141,18 @@ def connect_to_lake(
         SettingsError: Another extension is not installed for this version of DuckDB.
         StoreUnavailable: The lake is a directory, and is not mounted.
     """
-    if is_directory(objects.bucket):
+    if isinstance(objects, LakeDirectory):
         objects.require_bucket()
         _load_extensions(connection, [name for name in extensions if name not in FILE_EXTENSIONS])
+        if objects.recorded_path and not connection.filesystem_is_registered("file"):
+            _register_files(connection, objects)
         return
     with map_errors("open", "DuckDB"):
         if connection.execute("SELECT getvariable('has_lake')").fetchall()[0][0]:
             return
         keys = objects.credentials()
         if extensions == FILE_EXTENSIONS and (keys.is_renewable or _extension_path("httpfs") is None):
-            from tiering.query.stores.bucket_files import BucketFiles  # deferred: httpfs needs no fsspec
-
-            connection.register_filesystem(BucketFiles(objects))
+            _register_files(connection, objects)
         else:
             _check_signatures(tuple(extensions))
             _load_extensions(connection, extensions)
@@ -160,6 +161,12 @@ def connect_to_lake(
                 connection.execute(f"SET {name} = ''")
             _create_secret(connection, objects, keys)
         connection.execute("SET VARIABLE has_lake = true")
+
+
+def _register_files(connection: duckdb.DuckDBPyConnection, objects: Bucket) -> None:
+    from tiering.query.stores.bucket_files import BucketFiles  # deferred: httpfs needs no fsspec
+
+    connection.register_filesystem(BucketFiles(objects))
 
 
 def _imitate_version_1(connection: duckdb.DuckDBPyConnection) -> None:
@@ -302,11 +309,11 @@ def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> d
     with map_errors("read", "lake files"):
         contents = connection.execute("SELECT filename, content FROM read_blob($1)", [list(files)]).fetchall()
     locations = {reported_name(location): location for location in files}
-    return {locations[name]: hashlib.sha256(content).hexdigest() for name, content in contents}
+    return {locations[reported_name(name)]: hashlib.sha256(content).hexdigest() for name, content in contents}
 
 
 def reported_name(location: str) -> str:
-    """Return the value that DuckDB's column `filename` has for the file at a URL."""
+    """Return a file's URL without `file://`, which DuckDB omits from errors and mostly from the column `filename`."""
     return location.removeprefix("file://")
 
 

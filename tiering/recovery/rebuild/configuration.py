@@ -195,6 +195,9 @@ def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySetti
 
     new_values = _backup_location(kit, external) | {"TIERING_BACKUP_KEY": kit.backup_key.get_secret_value()}
     new_values |= {f"TIERING_{key.upper()}": name for key, name in plan.names.items() if key.endswith("_bucket")}
+    if kit.lake:
+        del new_values["TIERING_LAKE_BUCKET"]
+        new_values["TIERING_LAKE"] = kit.lake
     new_values.update((APP_DATA, step.destination) for step in plan.steps if step.store is StoreName.APPLICATION_DATA)
 
     sections = dict.fromkeys(text.strip("\n") for text in (old_text, without_variables(local_text, is_of_old_machine)))

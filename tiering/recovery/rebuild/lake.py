@@ -8,7 +8,16 @@ from __future__ import annotations
 from datetime import datetime
 
 from tiering import errors
-from tiering.backup import LAKE, Catalogue, InventoryVersion, Progress, buckets_of, read_inventory, upload_inventory
+from tiering.backup import (
+    LAKE,
+    Catalogue,
+    InventoryVersion,
+    Progress,
+    buckets_in_use,
+    buckets_of,
+    read_inventory,
+    upload_inventory,
+)
 from tiering.model import Tier
 from tiering.model.backup import StoreName
 from tiering.policy.spans import due_time
@@ -19,8 +28,8 @@ from tiering.stores.ports import Bucket
 
 
 def create_buckets(settings: Settings) -> dict[str, Bucket]:
-    """Create the lake and files buckets unless they exist, and return them by role."""
-    buckets = buckets_of(settings)
+    """Create the buckets that the policy needs unless they exist, and return them by role."""
+    buckets = buckets_in_use(settings)
     for role, bucket in buckets.items():
         if not bucket.describe_bucket()[0]:
             bucket.ensure_bucket(versioned=role != LAKE, lockable=role == LAKE)

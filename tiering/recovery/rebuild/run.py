@@ -108,7 +108,7 @@ def open_machine(directory: Path, report: Report, timeline: int | None = None, c
     Raise SettingsError if the backup location or key is missing.
     """
     kit = load_recovery_settings()
-    external = find_given_services(directory)
+    external = find_given_services(directory) | ({"s3"} if kit.lake else set())
     catalogue = open_catalogue(kit, for_transfer=True)
     machine = RebuildMachine(directory.resolve(), kit, catalogue, external, report, timeline, cluster)
     # Sessions that an interrupted rebuild was to leave out must not return because its rerun lacks the option.

@@ -39,6 +39,7 @@ from tiering.embedded import (
     is_port_free,
 )
 from tiering.model.backup import IDLE_UPLOAD_SECONDS_MAX, PLATFORM, StoreName
+from tiering.model.buckets import is_directory, parse_lake
 from tiering.policy.usage import MONGODB, used_stores
 from tiering.recovery.rebuild import configuration, dump
 from tiering.recovery.rebuild.plan import (
@@ -177,13 +178,18 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     if not find_logins(saved.variables):
         notes.append("the backups have no passwords, so applications need the new URLs from .env")
 
-    names = _find_store_names(machine, saved, has_lake=any(step.store is StoreName.LAKE for step in steps))
+    recorded_buckets: Mapping[str, str] = {}
+    if any(step.store is StoreName.LAKE for step in steps):
+        recorded_buckets = cast(
+            Mapping[str, str], machine.backups(StoreName.LAKE).newest_entry().backup.facts["buckets"]
+        )
+    names = _find_store_names(machine, saved, recorded_buckets)
     postgres = machine.backups(StoreName.POSTGRESQL)
     if postgres.is_logical:
         names |= dump.choose_names(dump.read_databases(postgres, target))
         notes.append(dump.NOTE)
     lost_roles = _lost_buckets(machine, names, steps)
-    kept_buckets = [names[f"{role}_bucket"] for role in ("lake", "files") if role not in lost_roles]
+    kept_buckets = [names[f"{role}_bucket"] for role in recorded_buckets if role not in lost_roles]
     notes += [f"the bucket {bucket} has survived, and is used as it is" for bucket in kept_buckets]
     return RebuildPlan(
         target,
@@ -285,7 +291,7 @@ def _choose_destination(
         case StoreName.APPLICATION_DATA:
             return str(_app_data_dir(backups, old_env))
         case StoreName.LAKE if "s3" in machine.given:
-            return machine.kit.s3_url
+            return machine.kit.lake or machine.kit.s3_url
         case StoreName.REDIS if "redis" in machine.given:
             return _require_empty_server(backups, load_url("TIERING_REDIS_URL"))
         case StoreName.MONGODB if "mongo" in machine.given or sources != ["main"]:
@@ -338,7 +344,7 @@ def _app_data_dir(backups: StoreBackups, old_env: Mapping[str, str]) -> Path:
 
 
 def _find_store_names(
-    machine: RebuildMachine, saved: configuration.SavedConfiguration, *, has_lake: bool
+    machine: RebuildMachine, saved: configuration.SavedConfiguration, recorded_buckets: Mapping[str, str]
 ) -> dict[str, str]:
     """Find the original names of the databases and buckets in the backups, for `tiering rebuild`.
 
@@ -350,10 +356,20 @@ def _find_store_names(
         if name := saved.site.get(key) or database_of(SecretStr(url)):
             names[key] = name
     names |= {key: saved.site[key] for key in ("lake_bucket", "files_bucket") if saved.site.get(key)}
-    if has_lake:
-        buckets = cast(Mapping[str, str], machine.backups(StoreName.LAKE).newest_entry().backup.facts["buckets"])
-        names |= {f"{role}_bucket": name for role, name in buckets.items()}
-    for key in ("lake_bucket", "files_bucket"):
+    names |= {f"{role}_bucket": name for role, name in recorded_buckets.items()}
+    if machine.kit.lake:
+        # The reconciliation follows a lake to another location.
+        names["lake_bucket"] = parse_lake(machine.kit.lake)
+        if is_directory(names["lake_bucket"]):
+            open_bucket(machine.kit, names["lake_bucket"]).require_bucket()
+        # Without a server of its own, the default name would lead to a stranger's bucket on AWS.
+        if "files" not in recorded_buckets and not (saved.site.get("files_bucket") and machine.kit.s3_url):
+            del names["files_bucket"]
+    elif is_directory(names["lake_bucket"]):
+        cause = f"the lake was the directory {names['lake_bucket']}, and this variable is not set"
+        hint = "Set it to that directory or, if the directory is lost, to a new location."
+        raise errors.SettingsError("rebuild with", "TIERING_LAKE", cause, hint)
+    for key in names.keys() & ("lake_bucket", "files_bucket"):
         if inherited_environment().get(variable := f"TIERING_{key.upper()}", names[key]) != names[key]:
             cause = (
                 f"Tiering's records in the backup refer to the bucket {names[key]}, but this variable specifies "
@@ -364,7 +380,7 @@ def _find_store_names(
 
 
 def _lost_buckets(machine: RebuildMachine, names: Mapping[str, str], steps: list[RebuildStep]) -> tuple[str, ...]:
-    roles = ("lake", "files")
+    roles = tuple(role for role in ("lake", "files") if f"{role}_bucket" in names)
     if "s3" not in machine.given or all(step.store is not StoreName.LAKE for step in steps):
         return roles
     _, versions = read_inventory(machine.catalogue.vault, machine.backups(StoreName.LAKE).newest_entry().backup)

@@ -25,6 +25,7 @@ from tiering.lifecycle.integrity import (
     skip_used_ids,
 )
 from tiering.model import Dataset
+from tiering.model.buckets import describe_location, is_directory
 from tiering.model.kinds import select_by_kind
 from tiering.model.marks import Divergence
 from tiering.model.reconcile import Loss, Reconciled, Repair
@@ -78,6 +79,9 @@ def run_reconciliation(
     """
     stores = replace(stores, is_reconciling=True)
     platform = load_platform()
+    # Otherwise the ledger would be pointed to a directory that is not mounted, or that the lake has left.
+    if is_directory(stores.lake_bucket):
+        stores.objects.require_bucket()
     _require_owner(stores, dry_run=dry_run)
     with begin_operation(stores, Operation.RECONCILE, actor):
         divergences = find_divergences(stores)
@@ -209,9 +213,8 @@ def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
         if not dry_run:
             for bucket in old_buckets:
                 relocate_lake(connection, bucket, stores.lake_bucket)
-    return _as_repairs(
-        [f"the lake is now in bucket {stores.lake_bucket} instead of {bucket}" for bucket in sorted(old_buckets)]
-    )
+    place = describe_location(stores.lake_bucket)
+    return _as_repairs([f"the lake is now in {place} instead of {bucket}" for bucket in sorted(old_buckets)])
 
 
 def _moving_datasets(stores: Stores) -> list[Dataset]:

@@ -69,7 +69,7 @@ def describe_object(run: ReconcileRun, lake_object: LakeObject) -> LakeObject | 
             "take back",
             lake_object.location,
             cause,
-            "Check TIERING_LAKE_BUCKET, or move that object out of this bucket.",
+            "Check TIERING_LAKE or TIERING_LAKE_BUCKET, or move that object out of this bucket.",
         )
     # Without a description of this unit, the move id stays 0, which ranks the object below those that have one.
     if footer is None or (footer.unit.dataset, footer.unit.begin) != (lake_object.unit.dataset, lake_object.unit.begin):

@@ -37,7 +37,7 @@ from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from tiering.errors import AlreadyExists, NotFound, NotReconciled
-from tiering.model.buckets import is_directory, strip_scheme
+from tiering.model.buckets import describe_location, is_directory, strip_scheme
 from tiering.stores.hints import MOVED_LAKE_HINT
 from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.objects.s3 import S3Objects
@@ -59,6 +59,7 @@ MANIFEST_FILES_MAX = 250
 This limits how many entries must be rewritten when a file is added or removed.
 """
 
+_DIRECTORY = "tiering.directory"
 _CACHED_ENTRIES_MAX = 200_000
 _SNAPSHOT_FIELDS = ("snapshots", "snapshot_log")
 
@@ -67,7 +68,8 @@ def open_catalog(database_url: SecretStr, objects: Bucket) -> StagingCatalog:
     """Connect to the catalog, creating its two tables if they do not exist."""
     parameters = {"application_name": "tiering", "connect_timeout": 5} | parse_url(database_url, "lake catalog")
     track = partial(track_session, url=database_url)
-    connect = partial(open_session, parameters, {"search_path": CATALOG_SCHEMA, **SILENCE_SETTINGS}, track)
+    settings = {"search_path": CATALOG_SCHEMA, "client_encoding": "UTF8", **SILENCE_SETTINGS}
+    connect = partial(open_session, parameters, settings, track)
     catalog = StagingCatalog(
         CATALOG,
         create_engine("postgresql+psycopg2://", creator=connect, pool_pre_ping=True),
@@ -78,6 +80,7 @@ def open_catalog(database_url: SecretStr, objects: Bucket) -> StagingCatalog:
             "s3.access-key-id": objects.access_key.get_secret_value(),
             "s3.secret-access-key": objects.secret_key.get_secret_value(),
             "s3.region": objects.region,
+            _DIRECTORY: str(objects.root) if isinstance(objects, LakeDirectory) else "",
         },
     )
     catalog.guard = objects.guard
@@ -288,11 +291,11 @@ class ObjectFiles(FileIO):
         # After the lake has moved, the metadata names the old bucket until a reconciliation rebuilds the table.
         if not path.startswith(f"{bucket}/"):
             if is_directory(bucket) or is_directory(path):
-                cause = f"this file is not in the configured lake {bucket}"
+                cause = f"this file is not in the configured {describe_location(bucket)}"
                 raise NotReconciled("read", location, cause, MOVED_LAKE_HINT)
             bucket = path.partition("/")[0]
         if is_directory(bucket):
-            return LakeDirectory(Path(bucket), guard=self.guard)
+            return LakeDirectory(Path(properties[_DIRECTORY]), recorded_path=bucket, guard=self.guard)
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
         return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"], guard=self.guard)
 
@@ -307,7 +310,7 @@ class ObjectFiles(FileIO):
         """
         configured = self._open_bucket(self.properties["warehouse"])
         if not location.startswith(configured.location("iceberg/")):
-            cause = f"this location is not in the configured lake {configured.bucket}"
+            cause = f"this location is not in the configured {describe_location(configured.bucket)}"
             raise NotReconciled("write", location, cause, MOVED_LAKE_HINT)
         return _File(location, configured)
 

@@ -76,6 +76,12 @@ def has_lake_files(connection: Connection) -> bool:
     return bool(_select_if_readable(connection, "unit", "true", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1"))
 
 
+def sample_lake_file(connection: Connection) -> str:
+    """Return the location of any recorded Parquet file in the cold tier, or "" if the role can see none."""
+    rows = _select_if_readable(connection, "unit", "location", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1")
+    return str(rows[0][0]) if rows else ""
+
+
 def list_table_identities(connection: Connection) -> list[str]:
     """List the recorded identity strings of the application's tables. The list is empty if the role may not read
     them.

@@ -18,6 +18,11 @@ NO_LOCATION_HINT = (
 )
 
 
+def has_backup_location(settings: Settings | RecoverySettings | RegionSettings) -> bool:
+    """Return whether the settings name a location for backups. With TIERING_LAKE alone, there is none."""
+    return bool(settings.backup_dir or (settings.backup_bucket and (settings.backup_s3_url or settings.s3_url)))
+
+
 def open_backup_location(
     settings: Settings | RecoverySettings | RegionSettings, timeout_seconds: int = TIMEOUT_SECONDS
 ) -> BackupObjects:
@@ -48,7 +53,7 @@ def open_backup_location(
             "the main S3 server to another endpoint."
         )
         raise SettingsError("open the backup location", url, "no credentials are configured for this S3 endpoint", hint)
-    if not (url and settings.backup_bucket):
+    if not has_backup_location(settings):
         raise SettingsError("open", "the backup location", "no location for backups is set", NO_LOCATION_HINT)
     return S3Objects(url, settings.backup_bucket, *keys, region or "us-east-1", timeout_seconds, owner=owner)
 

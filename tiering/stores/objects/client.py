@@ -156,7 +156,7 @@ class S3Bucket:
                 "locate",
                 location,
                 f"the object is not in bucket {self.bucket}, which is the configured bucket",
-                "Check TIERING_LAKE_BUCKET.",
+                "Check TIERING_LAKE or TIERING_LAKE_BUCKET.",
             )
         return location.removeprefix(prefix)
 

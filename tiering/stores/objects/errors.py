@@ -104,7 +104,7 @@ _SUMMARIES_BY_CAUSE = {
 
 _HINTS_BY_CAUSE = {
     "NoSuchBucket": (
-        "Create the bucket, or correct its name in TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET, "
+        "Create the bucket, or correct its name in TIERING_LAKE, TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET, "
         "TIERING_FILES_BUCKET or TIERING_WITNESS_BUCKET."
     ),
     "InvalidStorageClass": "The store lacks this storage class: remove `storage` from the dataset in the policy file.",

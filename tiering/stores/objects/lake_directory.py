@@ -11,14 +11,16 @@ create it, and only `initialize` does.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import shlex
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
+from enum import StrEnum
 from pathlib import Path
 from typing import IO, NoReturn, Self
 
@@ -27,7 +29,8 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.model.buckets import S3Endpoint, location_url
-from tiering.stores.hints import DAMAGED_DATA_HINT, MOVED_LAKE_HINT
+from tiering.process.files import replace_file
+from tiering.stores.hints import DAMAGED_DATA_HINT, MOVED_LAKE_HINT, NEEDS_S3_HINT
 from tiering.stores.objects.client import is_listed
 from tiering.stores.objects.directory import INCOMING, NOT_KEYS, ObjectDirectory, fsync_folder
 from tiering.stores.ports import (
@@ -40,16 +43,38 @@ from tiering.stores.ports import (
     S3Credentials,
 )
 
-NEEDS_S3_HINT = "Remove that key from the policy file, or keep the lake on S3."
-
 _HASH_IN_KEY = re.compile(r"lake/.+-([0-9a-f]{16})\.parquet")
 _CLAIMS = "_owner"
+_MOVE_FILE = ".tiering-move"
 _CHUNK_BYTES = 1 << 20
+
+
+class MovePhase(StrEnum):
+    """How far `tiering lake move` has come. A sealed directory refuses writes, and a copied one refuses reads too."""
+
+    COPYING = "copying"
+    SEALED = "sealed"
+    COPIED = "copied"
+
+
+@dataclass(frozen=True, slots=True)
+class LakeMove:
+    """A move of the lake to the URL `target`, on the S3 server `endpoint`."""
+
+    target: str
+    endpoint: str
+    phase: MovePhase
 
 
 @dataclass(frozen=True)
 class LakeDirectory(ObjectDirectory):
-    """Implements the `Bucket` interface for the directory in TIERING_LAKE. `Bucket` documents the methods."""
+    """Implements the `Bucket` interface for the directory in TIERING_LAKE. `Bucket` documents the methods.
+
+    Attributes:
+        recorded_path: For a copy that a drill has restored, the original's path, which the URLs of the objects keep.
+    """
+
+    recorded_path: str = field(default="", kw_only=True)
 
     marker = ".tiering-lake"
     purpose = "lake"
@@ -88,12 +113,55 @@ class LakeDirectory(ObjectDirectory):
             f"reconcile`. Only if the lake is new or lost, run `tiering lake init {shlex.quote(str(self.root))}`."
         )
 
+    # A move to another location
+
+    def read_move(self) -> LakeMove | None:
+        """Return the move to another location that has been started from this directory, if any."""
+        with self._map_errors("read", _MOVE_FILE, is_marked=False):
+            try:
+                record = json.loads((self.root / _MOVE_FILE).read_bytes())
+                return LakeMove(record["target"], record["endpoint"], MovePhase(record["phase"]))
+            except (FileNotFoundError, NotADirectoryError):
+                return None
+            except (ValueError, KeyError, TypeError) as exc:
+                cause = "this record of a move of the lake is malformed"
+                hint = "If the lake has moved, correct TIERING_LAKE. Otherwise remove the file."
+                raise errors.CorruptCopy("read", str(self.root / _MOVE_FILE), cause, hint) from exc
+
+    def record_move(self, move: LakeMove) -> None:
+        """Durably record how far a move to another location has come."""
+        with self._map_errors("write", _MOVE_FILE):
+            with replace_file(self.root / _MOVE_FILE) as file:
+                file.write(json.dumps(asdict(move)).encode())
+                self._inherit_permissions(Path(file.name), 0o660)
+            fsync_folder(self.root)
+
+    @override
+    def _is_reserved(self, name: str) -> bool:
+        return name.startswith(_MOVE_FILE) or super()._is_reserved(name)
+
+    @override
+    def _require_marker(self, operation: str) -> None:
+        # A write is checked before and after it happens. So if it succeeds, the move's last pass has seen it.
+        super()._require_marker(operation)
+        move = self.read_move()
+        if move is None:
+            return
+        hint = (
+            f"If the move was interrupted, run `tiering lake move {shlex.quote(move.target)}`. After the move, "
+            "TIERING_LAKE must be that address for every process."
+        )
+        if move.phase is MovePhase.COPIED:
+            raise errors.NotReconciled(operation, str(self.root), f"the lake has moved to {move.target}", hint)
+        if move.phase is MovePhase.SEALED and operation in ("put", "delete"):
+            raise errors.StoreUnavailable(operation, str(self.root), f"the lake is being moved to {move.target}", hint)
+
     # Address
 
     @property
     def bucket(self) -> str:
         """The directory's absolute path."""
-        return str(self.root)
+        return self.recorded_path or str(self.root)
 
     @override
     def location(self, key: str) -> str:
@@ -205,7 +273,9 @@ class LakeDirectory(ObjectDirectory):
     def _unlink(self, path: Path) -> None:
         path.unlink()
         # A power loss must not bring back a file whose rows were certified as erased.
-        fsync_folder(path.parent)
+        with suppress(FileNotFoundError):  # another process has removed the empty folder
+            fsync_folder(path.parent)
+        self._require_marker("delete")
 
     def delete_versions(self, versions: Iterable[tuple[str, str]]) -> None:
         """Delete objects by key, since each has only one version."""
@@ -270,16 +340,13 @@ class LakeDirectory(ObjectDirectory):
                 finally:
                     incoming.unlink(missing_ok=True)
                 fsync_folder(self._path(key).parent)
+                self._require_marker("put")
 
     def copy_to(self, target: Bucket, key: str, file: IO[bytes], *, over: bool = False) -> int:
         """Copy an object to a bucket or another directory, using `file` as a buffer. Return the object's size."""
         self.fetch(key, file)
         size = file.tell()
-        file.seek(0)
-        digest = hashlib.sha256()
-        while chunk := file.read(_CHUNK_BYTES):
-            digest.update(chunk)
-        target.put_restored(key, file, size, digest.hexdigest(), None, may_lock=False, over=over)
+        target.put_restored(key, file, size, self.digest(key), None, may_lock=False, over=over)
         return size
 
     def copy_from(self, source: ObjectStore, key: str) -> int:

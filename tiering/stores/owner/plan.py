@@ -23,7 +23,7 @@ WARM_MONGO = "warm MongoDB"
 """The name of the warm MongoDB database in ownership records. The counters that detect restores use the same name."""
 
 SETTINGS = {
-    LAKE: "TIERING_LAKE_BUCKET",
+    LAKE: "TIERING_LAKE or TIERING_LAKE_BUCKET",
     FILES: "TIERING_FILES_BUCKET",
     VAULT: "TIERING_BACKUP_BUCKET or TIERING_BACKUP_DIR",
     HOT_MONGO: "TIERING_HOT_MONGO_URL",
@@ -388,7 +388,7 @@ def _refuse_wrong_lake(store: StoreFacts, own_claim: OwnerClaim) -> OwnerRefusal
     lakes = [entry for entry in own_claim.locations.items() if entry[0].startswith(store_label(LAKE, ""))]
     label, directory = lakes[-1]
     cause = f"{store} is empty, and the cold rows are in {label}, which was used from the folder {directory}"
-    hint = f"Run the command in that folder, or correct TIERING_S3_URL and {SETTINGS[LAKE]}."
+    hint = f"Run the command in that folder, or correct TIERING_S3_URL, {SETTINGS[LAKE]}."
     return OwnerRefusal(RefusalKind.WRONG_LAKE, cause, f"{hint} If the lake has moved or is lost, see {GUIDE}.")
 
 
