@@ -100,6 +100,27 @@ def test_an_older_version_without_children_is_deleted(rewrite):
     site.assert_same_answer("t", "child")
 
 
+def test_a_key_of_several_columns_is_compared_whole(create):
+    key = ("key: [id], unit", "key: [owner, id], unit")
+    child = r"""UPDATE t SET owner = owner || E'%s''\\\t';
+                CREATE TABLE child (id int PRIMARY KEY, owner text, t_id int, FOREIGN KEY (owner, t_id) REFERENCES t);
+                INSERT INTO child SELECT id, owner, id FROM t"""
+    site = create(key, WITH_CHILD, key="PRIMARY KEY (owner, id)", change=child).tier()
+    site.own(f"INSERT INTO t SELECT 5, '{NEW_TIME}', 0, owner FROM twin.t WHERE id = 4")
+    site.ok("delete", "t", "--where", "v IN (4, 5)", "--dry-run")
+    site.own(f"INSERT INTO t SELECT 5, '{NEW_TIME}', 0, owner FROM twin.t WHERE id = 5")
+    assert "--with-children" in refusal_of(site, "delete", "t", "--where", "v IN (4, 5)")
+    site.assert_same_answer("child")
+
+
+def test_deep_archive_does_not_stop_a_delete_of_newer_rows(rewrite):
+    site = rewrite(change="INSERT INTO t VALUES (99, '2025-01-02Z')")  # so that the file's statistics cover id 15
+    site.destroy_object(*[key for key in site.lake_keys("lake/t/") if key.endswith(".parquet")])
+    site.sql("UPDATE tiering.unit SET storage_class = 'DEEP_ARCHIVE' WHERE tier = 'cold'")
+    site.ok("delete", "t", "--where", "id = 15 AND at >= '2026-01-01Z'")
+    assert site.sql("SELECT id FROM warm.t ORDER BY id") == [(number,) for number in range(10, 20) if number != 15]
+
+
 def test_a_child_that_was_written_again_under_another_parent_keeps_its_own_children(create):
     entry = ("datasets:\n", "datasets:\n  leaf: {parent: child, table: Shop.leaf, key: [id]}\n")
     leaf = """CREATE TABLE leaf (id int PRIMARY KEY, child_id int REFERENCES child ON DELETE CASCADE);
@@ -117,6 +138,7 @@ def test_a_withheld_version_gives_its_children_to_the_row_that_survives(rewrite,
     assert "Relax" not in message
     assert "`tiering withheld t`" in site.tiering("uninstall", "--dry-run").err
     if source == "drop":
+        assert "--with-children" in refusal_of(site, "delete", "t", "--where", OLD_ROW)
         message = refusal_of(site, "withheld", "t", "--where", "true", "--drop")
     follow_update(site, message)
     site.ok("untier", "t")
