@@ -143,7 +143,8 @@ def test_two_commands_move_a_table_with_its_child_and_a_new_terminal_reads_all_r
 def test_the_next_steps_read_all_rows_and_bring_them_back(project):
     project.write_policy()
     printed = project.tiering("run", "--at", AT, "--yes").stderr
-    query, untier, _ = printed_commands(printed)
+    query, shrink, untier, _ = printed_commands(printed)
+    project.tiering(*shrink, "--yes")
     assert project.tiering(*query).stdout.split()[-1] == "61"
     project.tiering(*untier)
     for table in ("orders", "items"):

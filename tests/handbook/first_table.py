@@ -12,8 +12,7 @@ def tier_the_first_table(shop):
     shop.follow("../handbook/install", "Check the installation")
     shop.shell.follow(FIRST_TABLE, CONNECT, fill={EXAMPLE_URL: shop.url})
     shop.follow(FIRST_TABLE, "2. Draft a policy", "3. Move the old rows", "4. Query all rows")
-    servers = shop.shell.run("tiering status --check --json").json["servers"]
-    assert [server["server"] for server in servers] == ["s3"]
+    assert sorted(path.name for path in shop.directory.iterdir()) == [".env", "lake", "policies.yaml"]
     drafted = yaml.safe_load(shop.policy.read_text())
     del drafted["prices"]
     assert drafted == yaml.safe_load(code_block(FIRST_TABLE, "2. Draft a policy", "yaml"))

@@ -30,7 +30,7 @@ def test_a_collection_goes_to_the_lake_and_back(directory, fresh_settings):
         before = list(clicks.find(sort=["_id"]))
         for heading in ("2. Draft a policy", "3. Move the old documents", "4. Query all documents"):
             shell.follow(page, heading)
-        assert {click["createdAt"].month for click in clicks.find()} == {3, 4}
+        assert [click["_id"] for click in clicks.find(sort=["_id"])] == [click["_id"] for click in before[1440:]]
         shell.follow(page, "5. Move the documents back")
         assert list(clicks.find(sort=["_id"])) == before
 
@@ -39,8 +39,12 @@ def test_the_commands_of_the_readme_print_what_it_shows():
     with open_shop() as shop:
         shop.create_tables()
         before = shop.sql("SELECT * FROM orders ORDER BY id")
-        # The two commands before the transcript are targets of make, which CI runs.
-        shop.shell.follow("../../README", "Tiering", only=slice(2, None), fill={EXAMPLE_URL: shop.url})
+        # The last two commands are targets of make, which CI runs. Nobody is at a terminal here to answer the question.
+        commands = {EXAMPLE_URL: shop.url, "tiering run ": "tiering run --yes "}
+        shop.shell.follow("../../README", "Tiering", only=slice(-2), fill=commands)
+        assert shop.sql("SELECT * FROM orders ORDER BY id") == before[1440:]
+        for command in ("tiering untier orders", "tiering down"):
+            shop.shell.inline("../../README", "Tiering", command)
         assert shop.sql("SELECT * FROM orders ORDER BY id") == before
 
 
@@ -62,18 +66,17 @@ def test_the_commands_for_going_to_production_work(fresh_settings):
     page = "../handbook/production"
     with open_shop() as shop, http_receiver() as (webhook_port, _):
         shop.create_tables()
-        shop.shell.run(f"TIERING_HOT_PG_URL={shop.url} tiering init orders --after 1mo")
+        shop.shell.run(f"TIERING_HOT_PG_URL={shop.url} tiering init orders --older-than 6mo")
         shop.shell.follow("../handbook/backups", "Grant the privileges", database="admin")
         keys = {
+            "TIERING_S3_URL": fresh_settings.s3_url,
             "TIERING_S3_ACCESS_KEY": fresh_settings.s3_access_key.get_secret_value(),
             "TIERING_S3_SECRET_KEY": fresh_settings.s3_secret_key.get_secret_value(),
         }
         shell = Shell(shop.directory, prepared=False, variables=keys)
         servers = {
             "postgresql://owner:password@db.example.com/shop": shop.url,
-            "https://s3.us-east-1.amazonaws.com": fresh_settings.s3_url,
             "acme-lake": fresh_settings.lake_bucket,
-            "acme-files": fresh_settings.files_bucket,
             "jsons://alerts.example.com/tiering": f"json://127.0.0.1:{webhook_port}",
         }
         shell.follow(page, "1. Configure", fill=servers | shop.places(VAULT))

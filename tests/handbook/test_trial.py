@@ -29,6 +29,8 @@ def test_the_trial_prints_what_the_handbook_shows():
     with open_shop() as shop:
         tier_the_first_table(shop)
         shop.sql("CREATE SCHEMA plain; SET search_path = plain;" + code_block(FIRST_TABLE, CONNECT, "sql"))
+        # The recent orders are dated from the time of their insert, which was a little earlier for the tiered table.
+        shop.sql("UPDATE plain.orders p SET created_at = o.created_at FROM orders o WHERE p.id = o.id AND p.id >= 1440")
         for follow_page in (
             look_at_the_moved_rows,
             read_in_psql,
@@ -93,12 +95,10 @@ def is_listening(port):
 
 @follows("../handbook/disk-space")
 def get_the_disk_space_back(shop):
-    page = "../handbook/disk-space"
-    shop.edit_policy(page, "1. Empty the trash")
-    shop.follow(page, "1. Empty the trash")
+    policy = shop.policy.read_text()
+    shop.follow("../handbook/disk-space", "Return the space now")
     assert shop.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'tier_trash'") == []
-    shop.edit_policy(page, "2. Turn undo on again")
-    shop.follow(page, "3. Shrink the table")
+    assert shop.policy.read_text() == policy
     assert shop.sql("SELECT pg_relation_size('orders') < 0.6 * pg_relation_size('plain.orders')") == [(True,)]
 
 
@@ -126,13 +126,17 @@ def delete_old_rows(shop):
 @follows("../handbook/policy")
 def set_a_retention(shop):
     shop.edit_policy("../handbook/policy", "Delete rows after some years")
-    shop.follow("../handbook/policy", "Delete rows after some years")
+    # One day, the sample orders will be ten years old.
+    shop.shell.follow(
+        "../handbook/policy", "Delete rows after some years", fill={"plan": "plan --at 2025-01-01T00:00Z"}
+    )
+    shop.policy.write_text(shop.policy.read_text().replace("retention: 10y", "retention: never"))
 
 
 @follows("../handbook/more-tables")
 def add_a_table(shop):
     shop.follow("../handbook/more-tables", "Add a table to the policy")
-    assert shop.sql("SELECT path FROM page_views") == [("/cart",)]
+    assert shop.sql("SELECT path FROM page_views") == []
     assert "append_only: true" in shop.policy.read_text()
 
 

@@ -168,10 +168,18 @@ def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_
     """Print the result of `tiering run`, and exit with a nonzero code if a move failed or data was quarantined."""
     report = result.report
     receipts = result.receipts
-    headers = ["unit", "state", "rows", "size", "new size", "seconds"]
+    headers = ["unit", "state", "rows", "size", "new size", "seconds", "route"]
+    routes = {receipt.unit: receipt.route for receipt in receipts if receipt.route}
     last_receipts = {receipt.unit: receipt for receipt in receipts}
     rows = [
-        (r.unit, r.state, r.row_count, *map(format_bytes, (r.bytes_before, r.bytes_after)), r.seconds)
+        (
+            r.unit,
+            r.state,
+            r.row_count,
+            *map(format_bytes, (r.bytes_before, r.bytes_after)),
+            r.seconds,
+            routes.get(r.unit),
+        )
         for r in last_receipts.values()
     ]
     document = {

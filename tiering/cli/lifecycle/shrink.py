@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import Json, Yes, actor, confirm_deletion, is_interactive
+from tiering.cli.common import Json, actor, confirm_deletion, is_interactive
 from tiering.cli.lifecycle.maintenance import sweep_tables
 from tiering.context import open_current_stores, select_datasets, select_families
 from tiering.model.text import abbreviate, format_bytes, plural
@@ -46,7 +46,7 @@ def shrink(
     skips_rewrite: Annotated[
         bool, typer.Option("--no-rewrite", help="With --now, only delete the old copies, and do not lock the table.")
     ] = False,
-    yes: Yes = False,
+    yes: Annotated[bool, typer.Option("--yes", help="With --now, do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
     """Return the disk space of moved rows to the file system.

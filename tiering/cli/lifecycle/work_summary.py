@@ -203,6 +203,7 @@ def suggest_next_steps(result: DueWorkResult, work: Sequence[Work], *, is_first:
         return []
     steps = [f"To read all rows, run `tiering query 'SELECT count(*) FROM {moved[0]}'`."]
     if is_first:
+        steps.append(f"To get the disk space back now, run `tiering shrink {moved[0]} --now`.")
         steps.append(f"To move the rows back, run `tiering untier {moved[0]}`.")
         steps.append(
             "To keep moving old rows, run `tiering run` every day, or schedule it: docs/handbook/production.md."
