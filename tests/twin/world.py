@@ -161,6 +161,8 @@ class TwinEnvironment(SharedServerEnvironment):
         """The Iceberg catalog, opened as docs/reference/reading-the-lake.md shows."""
         url = self.site.setting("warm_pg_url").replace("postgresql://", "postgresql+psycopg2://")
         properties = {"uri": f"{url}{'&' if '?' in url else '?'}options=-csearch_path%3Dtiering", "s3.region": EAST}
+        if self.in_directory:  # its path is not in LATIN1, which SETTINGS may have made this reader's encoding
+            properties["uri"] += "&client_encoding=utf8"
         for name, setting in (
             ("endpoint", "url"),
             ("access-key-id", "access_key"),
