@@ -112,6 +112,14 @@ def work_of(document):
     return {(work["dataset"], work["kind"]): work["row_count"] for work in document["work"]}
 
 
+def test_a_query_before_the_first_run_says_that_tiering_is_not_installed(project):
+    project.write_policy()
+    project.tiering("lake", "init", "lake")
+    variables = project.variables | {"TIERING_LAKE": str(project.directory / "lake")}
+    refused = project.tiering("query", "SELECT count(*) FROM orders", code=1, variables=variables)
+    assert refused.stderr.startswith("Tiering is not installed")
+
+
 def test_two_commands_move_a_table_with_its_child_and_a_new_terminal_reads_all_rows(project):
     project.tiering("init", "public.orders", "--older-than", "90d")
     relations = project.relations()
@@ -131,6 +139,9 @@ def test_two_commands_move_a_table_with_its_child_and_a_new_terminal_reads_all_r
 
     again = project.run()
     assert (again["installed"], again["work"]) == ([], [])
+    status = project.tiering("status")
+    assert ("orders" in status.stdout, "down" in status.stdout, status.stderr) == (True, False, "")
+    assert ".stack" not in project.files()
 
     late_row = "INSERT INTO {0}.orders VALUES (200, 2, '2024-01-20Z'); INSERT INTO {0}.items VALUES (400, 200, 'cup')"
     project.sql(f"{late_row.format('public')}; {late_row.format('plain')}")

@@ -19,8 +19,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
+from tests.cli.test_run_all import AT, Project
 from tests.handbook.first_table import remove_tiering, tier_the_first_table
 from tests.handbook.shop import open_shop
 
@@ -112,6 +114,30 @@ def test_the_first_steps_of_the_page(place: Path) -> None:
     assert {".env", ".stack"} <= {path.name for path in place.iterdir()}
     new = {path for path in (place / "env").rglob("*") if "__pycache__" not in path.parts} - installed
     assert not new, f"written into the installation: {new}"
+
+
+def test_two_commands_need_no_extra_and_leave_no_process(fresh_settings, tmp_path: Path) -> None:
+    environment = install(f"pip install {build_wheel(tmp_path)}", tmp_path)
+    directory = tmp_path / "project"
+    directory.mkdir()
+    project = Project(fresh_settings, directory)
+    marker = {"PATH": f"{environment / 'bin'}:/usr/bin:/bin", "STARTED_BY_TEST": str(tmp_path)}
+
+    def tiering(*words: str, **variables: str) -> str:
+        done = subprocess.run(
+            ["tiering", *words], cwd=directory, env=marker | variables, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    tiering("init", "public.orders", "--older-than", "90d", TIERING_HOT_PG_URL=project.url)
+    tiering("run", "--yes", "--at", AT, TIERING_HOT_PG_URL=project.url)
+    assert project.hot_ids() == [100]
+    statement = "SELECT o.id, i.id, product FROM orders o JOIN items i ON order_id = o.id ORDER BY 2"
+    rows = json.loads(tiering("query", statement, "--json", "--limit", "1000"))["rows"]
+    assert list(map(tuple, rows)) == project.sql(f"SET search_path = plain; {statement}")
+    environments = [process.info["environ"] or {} for process in psutil.process_iter(["environ"])]
+    assert not any(variables.get("STARTED_BY_TEST") == str(tmp_path) for variables in environments)
 
 
 @pytest.mark.parametrize("source", ["from_wheel", "from_git_url"])

@@ -8,7 +8,7 @@ import sys
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -175,17 +175,21 @@ def status(
         tiering status --check
     """
     from tiering.cli.data_map import print_maps, read_maps, to_document
-    from tiering.embedded import open_expected_stack
+    from tiering.embedded import has_been_started, open_expected_stack
 
-    document, servers = describe_servers(open_expected_stack(directory), with_prefect=True)
-    if not check and not directory.exists() and project.has_variable("TIERING_LAKE"):
-        document["servers"] = []  # the user's own database and a lake need no embedded server
+    if not check and project.has_variable("TIERING_LAKE") and not has_been_started(directory):
+        # The user's own database and a lake need no embedded server.
+        document: dict[str, Any] = {"directory": str(directory.resolve()), "servers": []}
+        tables = []
+    else:
+        document, servers = describe_servers(open_expected_stack(directory), with_prefect=True)
+        tables = [servers]
     down = [row["server"] for row in document["servers"] if not row["up"]]
     if as_json and not check:
         maps = read_maps()
         document |= {"datasets": None if maps is None else [to_document(data_map) for data_map in maps]}
     # Before the map, which a store that is down delays.
-    output.emit(document, as_json, *([servers] if document["servers"] else []))
+    output.emit(document, as_json, *tables)
     if down:
         regions = " and `tiering stack up --regions 2`" if any("/" in name for name in down) else ""
         output.note(

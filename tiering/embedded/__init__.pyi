@@ -4,6 +4,7 @@ from .binaries import find_redis_server as find_redis_server
 from .errors import StackError as StackError
 from .errors import read_log_tail as read_log_tail
 from .expected_processes import find_stack_servers as find_stack_servers
+from .expected_processes import has_been_started as has_been_started
 from .expected_processes import open_expected_stack as open_expected_stack
 from .expected_processes import read_status as read_status
 from .external_services import PORT_NAMES as PORT_NAMES

@@ -13,6 +13,12 @@ STORE_SERVERS = {"postgresql": "postgres", "mongodb": "mongo"}
 """Maps the names that backup commands use for two of the servers to the servers' own names. Both are accepted."""
 
 
+def has_been_started(directory: Path) -> bool:
+    """Return whether an embedded server or Prefect has ever been started in `directory`, without creating it."""
+    state = StackState(directory.resolve())
+    return directory.exists() and bool(state.expected_processes() or any(map(state.program, SERVICES)))
+
+
 def open_expected_stack(directory: Path) -> Stack:
     """Open the embedded servers in `directory`, leaving out those that the user provided at the last `tiering up`."""
     state = StackState(directory.resolve())

@@ -26,6 +26,7 @@ from tiering.query.kinds import TableScan
 from tiering.query.replicas import open_replica
 from tiering.query.stores import duck
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import NOT_INSTALLED
 
 log = logging.getLogger(__name__)
 
@@ -169,6 +170,8 @@ def retry_after_moves(subject: str, fetch: Callable[[], T]) -> T:
         try:
             return fetch()
         except errors.NotFound as exc:
+            if exc.summary == NOT_INSTALLED:
+                raise
             # A move has renamed a table that the snapshot listed, so fetch everything again.
             if attempt == ATTEMPTS:
                 cause = f"data was moved between tiers during each of {ATTEMPTS} attempts to read it: {exc.cause}"

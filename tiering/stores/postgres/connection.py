@@ -147,8 +147,9 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
     ("22P05", errors.PermanentError, _ENCODING_HINT),
     ("XX", errors.PermanentError, "The server reports corruption or an internal error; check its log first."),
 )
+NOT_INSTALLED = "Tiering is not installed in this database."
 _SUMMARIES = {
-    r'(relation "tiering\.\w+"|schema "tiering") does not exist': "Tiering is not installed in this database.",
+    r'(relation "tiering\.\w+"|schema "tiering") does not exist': NOT_INSTALLED,
     r"permission denied (for|to) |must be owner of ": "The PostgreSQL role lacks a privilege.",
     r"authentication failed|no password supplied": "PostgreSQL rejected the user name or password.",
     r"no pg_hba\.conf": "PostgreSQL does not admit this user from this machine.",
