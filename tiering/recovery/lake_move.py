@@ -5,12 +5,16 @@ pass copies what has changed. Every copy is downloaded and compared with its ori
 all use, and a reconciliation points the ledger and the Iceberg tables to the new location.
 
 The directory records how far the move has come (`LakeMove`), so that the same command resumes it after a crash. None of
-its files is deleted.
+its files is deleted. The move's random token is in that record and in the target, because the same address may belong
+to somebody else by the time the move is resumed.
 """
 
 from __future__ import annotations
 
 import hashlib
+import io
+import secrets
+import shlex
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +35,8 @@ from tiering.stores.owner.plan import LAKE, PREFIX
 from tiering.stores.ports import Bucket, ObjectStat
 
 OPERATION = "move the lake to"
+_TOKENS = "_moves/"
+_NEW_TARGET_HINT = "Choose a new prefix, bucket or directory."
 _LANES = 4
 _BATCH_OBJECTS = 256
 
@@ -54,6 +60,7 @@ def copy_lake(stores: Stores, target: Bucket, actor: str, progress: Progress = l
     Raises:
         Unsupported: The lake is not a directory, or the target lacks a feature.
         BadArgument: The target is not empty, or overlaps the lake.
+        NotOwner: The target is no longer the copy that this move has made.
         CorruptCopy: A file of the lake is damaged, or a copy differs from its original.
     """
     if not isinstance(stores.objects, LakeDirectory):
@@ -61,23 +68,32 @@ def copy_lake(stores: Stores, target: Bucket, actor: str, progress: Progress = l
         raise errors.Unsupported(OPERATION, target.location(""), "only a lake in a directory can be moved", hint)
     source = stores.objects.with_guard(None)
     target = target.with_guard(None)
-    move = LakeMove(location_url(target.bucket), target.endpoint.url, MovePhase.COPYING)
+    move = LakeMove(location_url(target.bucket), target.endpoint.url, MovePhase.COPYING, secrets.token_hex(16))
 
     with begin_operation(stores, Operation.RECONCILE, actor):
         earlier_move = source.read_move()
-        # The target may have newer objects by now, which another pass would delete.
-        if earlier_move == replace(move, phase=MovePhase.COPIED):
-            return CopiedLake()
+        is_resumed = False
+        if earlier_move and (earlier_move.target, earlier_move.endpoint) == (move.target, move.endpoint):
+            is_resumed = _has_token(target, earlier_move)
+            # The target may have newer objects by now, which another pass would delete, and a new copy would lack.
+            if earlier_move.phase is MovePhase.COPIED:
+                if not is_resumed:
+                    raise _lost_copy_error(source, move)
+                return CopiedLake()
         source.require_bucket()
         stores.ownership.require("move the lake", [LAKE], [LAKE])
         if earlier_move is None or earlier_move.phase is MovePhase.COPYING:
             require_reconciled(stores, "move the lake", [LAKE])
-        if earlier_move is None or replace(earlier_move, phase=move.phase) != move:
+        if earlier_move and is_resumed:
+            move = earlier_move
+        else:
             _prepare_target(source, target, stores.ownership.installation_id())
+            # After a crash between these two writes, the target is still empty, so the move starts again.
             source.record_move(move)
+            target.put_new(_TOKENS + move.token, io.BytesIO(), 0, hashlib.sha256().hexdigest())
 
         verified: dict[str, ObjectStat] = {}
-        copy = partial(_copy_changes, source, target, verified, stores.scratch_dir, progress)
+        copy = partial(_copy_changes, source, target, _TOKENS + move.token, verified, stores.scratch_dir, progress)
         copy(with_claims=False)
         source.record_move(replace(move, phase=MovePhase.SEALED))
         copy(with_claims=False)
@@ -89,23 +105,42 @@ def copy_lake(stores: Stores, target: Bucket, actor: str, progress: Progress = l
     return CopiedLake(len(verified), sum(stat.size for stat in verified.values()))
 
 
+def _has_token(target: Bucket, move: LakeMove) -> bool:
+    try:
+        return any(stat.key == _TOKENS + move.token for stat in target.list(_TOKENS))
+    except errors.NotFound:
+        return False
+    except errors.StoreUnavailable:
+        if isinstance(target, LakeDirectory):  # it is missing, or is not a lake
+            return False
+        raise
+
+
+def _lost_copy_error(source: LakeDirectory, move: LakeMove) -> errors.NotOwner:
+    hint = (
+        f"If its disk is not mounted, mount it, and run `tiering lake move {shlex.quote(move.target)}`. If the copy is "
+        f"lost, return to the old directory: delete the file {source.move_file}, and run `tiering reconcile`."
+    )
+    return errors.NotOwner(OPERATION, move.target, "the finished copy of the lake is no longer there", hint)
+
+
 def _prepare_target(source: LakeDirectory, target: Bucket, installation_id: str) -> None:
     """Create the target if it is missing, and check that it is empty and can hold a lake."""
-    hint = "Choose a new prefix, bucket or directory."
     if is_same_location(source, target):
-        raise errors.BadArgument(OPERATION, target.location(""), "this location overlaps the lake", hint)
+        raise errors.BadArgument(OPERATION, target.location(""), "this location overlaps the lake", _NEW_TARGET_HINT)
     if isinstance(target, LakeDirectory):
         target.initialize()
     elif not target.describe_bucket()[0]:
         target.ensure_bucket(versioned=target.endpoint.create_only == IF_NONE_MATCH)
     if any(target.list()):
-        raise errors.BadArgument(OPERATION, target.location(""), "this location is not empty", hint)
+        raise errors.BadArgument(OPERATION, target.location(""), "this location is not empty", _NEW_TARGET_HINT)
     require_capable_buckets({LAKE: target}, installation_id)
 
 
 def _copy_changes(
     source: LakeDirectory,
     target: Bucket,
+    token_key: str,
     verified: dict[str, ObjectStat],
     scratch_dir: Path | None,
     progress: Progress,
@@ -115,6 +150,15 @@ def _copy_changes(
     """Give the target the objects that the source has now. `verified` has the originals of the known copies, by key."""
     originals = {stat.key: stat for stat in source.list()}
     copied_keys = {stat.key for stat in target.list()}
+    if token_key not in copied_keys:
+        cause = "this location was emptied or replaced during the move"
+        raise errors.NotOwner(OPERATION, target.location(""), cause, "Run the command again.")
+    copied_keys.remove(token_key)
+    for key in copied_keys:
+        # Claims and tokens never change, so one that differs from the source's was written by somebody else.
+        if key.startswith((PREFIX, _TOKENS)) and (key not in originals or target.digest(key) != source.digest(key)):
+            cause = "another installation has begun to use this location"
+            raise errors.NotOwner(OPERATION, target.location(""), cause, _NEW_TARGET_HINT)
     changed = [stat for key, stat in originals.items() if verified.get(key) != stat or key not in copied_keys]
     changed = [stat for stat in changed if with_claims or not stat.key.startswith(PREFIX)]
 

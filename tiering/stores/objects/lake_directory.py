@@ -59,11 +59,12 @@ class MovePhase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class LakeMove:
-    """A move of the lake to the URL `target`, on the S3 server `endpoint`."""
+    """A move of the lake to the URL `target`, on the S3 server `endpoint`. The target has `token` too."""
 
     target: str
     endpoint: str
     phase: MovePhase
+    token: str = ""
 
 
 @dataclass(frozen=True)
@@ -115,23 +116,30 @@ class LakeDirectory(ObjectDirectory):
 
     # A move to another location
 
+    @property
+    def move_file(self) -> Path:
+        """The file that records a move to another location."""
+        return self.root / _MOVE_FILE
+
     def read_move(self) -> LakeMove | None:
         """Return the move to another location that has been started from this directory, if any."""
         with self._map_errors("read", _MOVE_FILE, is_marked=False):
             try:
-                record = json.loads((self.root / _MOVE_FILE).read_bytes())
-                return LakeMove(record["target"], record["endpoint"], MovePhase(record["phase"]))
+                record = json.loads(self.move_file.read_bytes())
+                return LakeMove(
+                    record["target"], record["endpoint"], MovePhase(record["phase"]), record.get("token", "")
+                )
             except (FileNotFoundError, NotADirectoryError):
                 return None
             except (ValueError, KeyError, TypeError) as exc:
                 cause = "this record of a move of the lake is malformed"
                 hint = "If the lake has moved, correct TIERING_LAKE. Otherwise remove the file."
-                raise errors.CorruptCopy("read", str(self.root / _MOVE_FILE), cause, hint) from exc
+                raise errors.CorruptCopy("read", str(self.move_file), cause, hint) from exc
 
     def record_move(self, move: LakeMove) -> None:
         """Durably record how far a move to another location has come."""
         with self._map_errors("write", _MOVE_FILE):
-            with replace_file(self.root / _MOVE_FILE) as file:
+            with replace_file(self.move_file) as file:
                 file.write(json.dumps(asdict(move)).encode())
                 self._inherit_permissions(Path(file.name), 0o660)
             fsync_folder(self.root)
