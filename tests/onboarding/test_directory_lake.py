@@ -1,23 +1,28 @@
 """A lake in a directory: missing mounts, a full disk, a renamed project, and a move to a bucket."""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import duckdb
 import pytest
+from pydantic import SecretStr
 from pyiceberg.table import StaticTable
 
-from tests.hints.following import printed_command
+from tests.hints.following import follow, printed_command, refusal_of
 from tests.support.iceberg_reader import iceberg_reader
 from tests.support.setups.directory_lake import DirectoryInstallation
 from tests.support.setups.installation import NOW
+from tiering import errors
 from tiering.context import open_current_stores
 from tiering.recovery import copy_lake
 from tiering.stores.objects.lake_directory import LakeDirectory, MovePhase
+from tiering.stores.objects.opening import open_unguarded_bucket
 
 ERASE = ("erase", "--user", "buyer-1", "--reason", "request")
 NEED_THE_LAKE = [
@@ -58,6 +63,17 @@ def site(new_site):
     return new_site
 
 
+@pytest.fixture
+def neighbour(site, fresh_settings, stack, tmp_path):
+    """A second project with a database of its own. Nothing is installed."""
+    database = site.sql("SELECT current_database()")[0][0] + "_b"
+    site.sql(f"CREATE DATABASE {database}")
+    (tmp_path / "b").mkdir()
+    settings = fresh_settings.model_copy(update={"hot_pg_url": SecretStr(stack.postgres.url(database))})
+    yield DirectoryInstallation.create(settings, tmp_path / "b")
+    site.sql(f"DROP DATABASE {database} WITH (FORCE)")
+
+
 @contextmanager
 def mounted(directory, size):
     directory.mkdir(exist_ok=True)
@@ -73,6 +89,26 @@ def sweep_later(site):
     """Sweep as if the undo window and the grace period were over."""
     site.set_policy(("undo_window: 1d, grace: 1d", "undo_window: 0h, grace: 0h"))
     return site.tiering("sweep", "--at", max(NOW, datetime.now(UTC)) + timedelta(seconds=1))
+
+
+def kill_move(site, target, point):
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
+    command = [sys.executable, "-c", KILLED_COMMAND, *point, "lake", "move", target]
+    assert subprocess.run(command, cwd=site.directory, env=variables, check=False).returncode == -9, point
+
+
+def interrupt_first_move(site, target, phase):
+    points = {
+        MovePhase.COPYING: ("open", ".parquet", "3"),
+        MovePhase.SEALED: ("os.rename", ".tiering-move.new", "2"),
+        MovePhase.COPIED: ("os.rename", ".tiering-move.new", "3"),
+    }
+    kill_move(site, target, points[phase])
+    assert LakeDirectory(site.lake).read_move().phase is phase
+
+
+def read_files(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 def erase_buyer(site):
@@ -129,6 +165,31 @@ def test_an_absent_lake_is_never_taken_for_an_empty_one(site, tmp_path, state):
         site.ok("reconcile")
     site.ok(*NEED_THE_LAKE[1])
     assert site.count_hot() == 1
+    site.assert_complete()
+
+
+def test_a_lost_directory_is_restored_with_the_commands_in_the_manual(site, tmp_path):
+    site.configure(backup_dir=tmp_path / "backups")
+    follow(site, refusal_of(site, "backup", "lake"), "backups", "init")
+    site.ok("backup", "lake")
+    shutil.rmtree(site.lake)
+
+    page = (Path(__file__).parents[2] / "docs/reference/object-stores.md").read_text()
+    commands = page.partition("If the directory is lost")[2].split("```")[1].splitlines()[1:]
+    for command in commands:
+        site.ok(*shlex.split(command.replace("/mnt/archive/lake", shlex.quote(str(site.lake))), comments=True)[1:])
+    assert sweep_later(site).code == 0
+    site.assert_complete()
+    site.ok("fsck", "--deep")
+
+
+def test_after_an_uninstall_the_hint_names_the_directory_to_delete(site):
+    site.ok("untier", "orders")
+    site.ok("uninstall", "--yes")
+    assert f"delete the directory {site.lake} instead" in refusal_of(site, "install")
+    shutil.rmtree(site.lake)
+    site.ok("install")
+    assert site.archive().code == 0
     site.assert_complete()
 
 
@@ -235,7 +296,6 @@ def test_a_move_to_a_bucket_is_resumed_after_a_kill_in_each_phase(site, fresh_se
     site.reach_s3(fresh_settings)
     old_lake = site.lake
     target = f"s3://{fresh_settings.lake_bucket}/moved"
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
     kills = [
         (("open", ".parquet", "3"), MovePhase.COPYING),
         (("os.rename", ".tiering-move.new", "1"), MovePhase.SEALED),
@@ -243,8 +303,7 @@ def test_a_move_to_a_bucket_is_resumed_after_a_kill_in_each_phase(site, fresh_se
         (("os.rename", ".env.new", "1"), MovePhase.COPIED),
     ]
     for point, phase in kills:
-        command = [sys.executable, "-c", KILLED_COMMAND, *point, "lake", "move", target]
-        assert subprocess.run(command, cwd=site.directory, env=variables, check=False).returncode == -9, point
+        kill_move(site, target, point)
         assert LakeDirectory(old_lake).read_move().phase is phase
         swept = sweep_later(site)
         assert (swept.code == 0) == (phase is MovePhase.COPYING), swept
@@ -262,6 +321,73 @@ def test_a_move_to_a_bucket_is_resumed_after_a_kill_in_each_phase(site, fresh_se
     assert sweep_later(site).code == 0
     site.assert_complete()
     site.ok("fsck", "--deep")
+
+
+@pytest.mark.parametrize("phase", MovePhase)
+def test_a_resumed_move_leaves_another_lake_at_its_target_alone(site, neighbour, tmp_path, phase):
+    old_lake = site.lake
+    target = tmp_path / "target"
+    interrupt_first_move(site, target, phase)
+    shutil.rmtree(target)
+    neighbour.ok("install")
+    assert neighbour.archive().code == 0
+    neighbour.ok("lake", "move", target)
+    files = read_files(target)
+
+    refusal = refusal_of(site, "lake", "move", target)
+    assert (read_files(target), site.lake) == (files, old_lake)
+    neighbour.assert_complete()
+    if phase is MovePhase.COPIED:
+        assert f"delete the file {old_lake / '.tiering-move'}," in refusal
+        (old_lake / ".tiering-move").unlink()
+        follow(site, refusal, "reconcile")
+    site.ok("lake", "move", tmp_path / "another target")
+    site.assert_complete()
+
+
+def test_a_resumed_move_leaves_an_installation_in_its_unfinished_prefix_alone(site, neighbour, fresh_settings):
+    target = f"s3://{fresh_settings.lake_bucket}/moved"
+    site.reach_s3(fresh_settings)
+    kill_move(site, target, ("open", ".parquet", "1"))
+    bucket = open_unguarded_bucket(fresh_settings, target.removeprefix("s3://"))
+    bucket.delete([stat.key for stat in LakeDirectory(site.lake).list()])  # the move's token stays
+    neighbour.reach_s3(fresh_settings)
+    neighbour.configure(lake=target)
+    neighbour.ok("install")
+    assert neighbour.archive().code == 0
+    objects = list(bucket.list())
+
+    assert "another installation" in refusal_of(site, "lake", "move", target)
+    assert list(bucket.list()) == objects
+    neighbour.assert_complete()
+
+
+@pytest.mark.parametrize("phase", [MovePhase.COPYING, MovePhase.SEALED])
+def test_a_move_starts_again_if_its_unfinished_copy_was_removed(site, tmp_path, phase):
+    old_lake = site.lake
+    interrupt_first_move(site, tmp_path / "target", phase)
+    shutil.rmtree(tmp_path / "target")
+    site.ok("lake", "move", tmp_path / "target")
+    shutil.rmtree(old_lake)
+    assert sweep_later(site).code == 0
+    site.assert_complete()
+    site.ok("fsck", "--deep")
+
+
+def test_a_move_stops_if_its_target_is_replaced_between_two_passes(site, tmp_path):
+    target = LakeDirectory(tmp_path / "target")
+    remaining = [len([stat for stat in LakeDirectory(site.lake).list() if not stat.key.startswith("_owner/")])]
+
+    def replace_after_the_first_pass(count):
+        remaining[0] -= count
+        if remaining == [0]:
+            shutil.rmtree(target.root)
+            target.initialize()
+            (target.root / "theirs").write_text("their only copy")
+
+    with site.entered(), open_current_stores() as stores, pytest.raises(errors.NotOwner):
+        copy_lake(stores, target, "test", replace_after_the_first_pass)
+    assert [stat.key for stat in target.list()] == ["theirs"]
 
 
 def test_what_is_erased_during_a_move_does_not_reach_the_target(site, tmp_path):

@@ -370,7 +370,8 @@ def restore(
         str,
         typer.Option(
             help="Restore into this empty directory (for PostgreSQL) or to the server at this URL. To read the "
-            "URL from an environment variable, write env:NAME."
+            "URL from an environment variable, write env:NAME. To put lost files back into the lake itself, "
+            "write in-place."
         ),
     ],
     to: Annotated[
@@ -432,6 +433,7 @@ def restore(
     Examples:
         tiering restore --store postgresql --to 2026-11-22T09:41Z --into /srv/pg
         tiering restore --store mongodb --to latest --into env:RESTORE_URL
+        tiering restore --store lake --into in-place
     """
     from tiering.backup import RestoreRequest, api
     from tiering.model.recovery import SESSIONS_WARNING

@@ -21,8 +21,8 @@ def open_vault(settings: Settings | RecoverySettings, *, for_transfer: bool = Fa
     """
     if settings.backup_key is None:
         hint = (
-            "Set TIERING_BACKUP_KEY to 32 random bytes in base64, and keep a copy off site. For the embedded "
-            "servers, `tiering stack up` generates a key."
+            "If you have backups, set TIERING_BACKUP_KEY to their key. Otherwise run `tiering backups init`, which "
+            "saves a new key in `.env`, or set the variable to 32 random bytes in base64. Keep a copy off site."
         )
         cause = "this encryption key is not set, so neither data nor settings are backed up"
         raise errors.SettingsError("open the vault", "TIERING_BACKUP_KEY", cause, hint)

@@ -11,6 +11,7 @@ from enum import StrEnum
 from json import dumps, loads
 
 from tiering import errors
+from tiering.model.buckets import is_directory
 
 PREFIX = "_owner/"
 """The key prefix of the objects that record which database owns a bucket. They are never changed or deleted."""
@@ -410,4 +411,9 @@ def _refuse_ended(store: StoreFacts, claim: OwnerClaim) -> OwnerRefusal:
         f"Set {SETTINGS[store.name]} to a new bucket. If you will never restore a backup from before that time, you "
         "can empty this bucket instead."
     )
+    if store.name == LAKE and is_directory(store.location):
+        hint = (
+            "Set TIERING_LAKE to a new directory. If you will never restore a backup from before that time, you can "
+            f"delete the directory {store.location} instead."
+        )
     return OwnerRefusal(RefusalKind.ENDED, cause, hint)
