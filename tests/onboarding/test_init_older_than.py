@@ -160,9 +160,71 @@ def test_further_tables_are_added_with_their_own_age(site):
     rules = {name: (str(policies[name].warm_to_cold), str(policies[name].retention)) for name in "abc"}
     assert rules == {"a": ("90d", "2y"), "b": ("1y", "None"), "c": ("90d", "None")}
 
+
+def add_second_time_and_table(site):
+    site.sql("""DELETE FROM orders WHERE created_at < '2026-03-01Z';
+                ALTER TABLE orders ADD paid_at timestamptz; UPDATE orders SET paid_at = created_at + '1 h';
+                CREATE TABLE audit_log AS SELECT id, created_at FROM orders;
+                ALTER TABLE audit_log ADD PRIMARY KEY (id)""")
+
+
+def test_drafting_again_replaces_only_the_tables_own_entries(site):
+    add_second_time_and_table(site)
+    file = site.directory / "policies.yaml"
+    hint = site.ok("init", "orders", *OLDER).out
+    site.ok("init", "audit_log", *OLDER)
+    edited = file.read_text().replace("  audit_log:", "  # mine\n  audit_log:")
+    file.write_text(edited.replace("unit: 7d", "unit: 7d\n    subject: user_id", 1))
+    before = read_draft(site)
+
+    options = [word.replace("COLUMN", "paid_at") for word in printed_options(hint, "--time-column")]
+    ran = site.ok("init", "orders", *OLDER, *options)
+    assert 'subject: "user_id"' in " ".join(ran.out.split())
+    del before["datasets"]["orders"]["subject"]
+    before["datasets"]["orders"]["time_column"] = "paid_at"
+    assert read_draft(site) == before
+    assert ("# mine" in file.read_text(), "created_at was chosen" in file.read_text()) == (True, False)
+
+    site.sql(
+        "CREATE TABLE refunds (id int PRIMARY KEY, order_id int REFERENCES orders); INSERT INTO refunds TABLE items"
+    )
+    assert (site.tiering("init", "orders", *OLDER).code, read_draft(site)) == (3, before)
+
+    site.sql("DROP TABLE items, refunds")
+    assert "items is no longer its child" in site.ok("init", "orders", "--older-than", "1y").out
+    datasets = load_policies(file).datasets
+    assert {dataset.name: str(dataset.policy.warm_to_cold) for dataset in datasets} == {
+        "audit_log": "90d",
+        "orders": "1y",
+    }
+
+
+@pytest.mark.slow
+def test_a_dataset_with_moved_rows_is_neither_dropped_nor_redefined(site):
+    add_second_time_and_table(site)
+    file = site.directory / "policies.yaml"
+    site.ok("init", "orders", "audit_log", *OLDER)
+    run_draft(site)
     before = file.read_text()
-    refused = site.tiering("init", "orders", "--older-than", "1y")
-    assert (refused.code, "--force" in refused.err, file.read_text()) == (2, True, before)
+    for words in (
+        ("orders", *OLDER, "--time-column", "paid_at"),
+        ("orders", "audit_log", *OLDER, "--time-column", "orders=paid_at", "--force"),
+        ("orders", "--force"),
+        ("orders", *OLDER, "--force"),
+    ):
+        refused = site.tiering("init", *words)
+        assert (refused.code, "moved rows" in refused.err, file.read_text()) == (2, True, before), refused
+    assert "moved rows: audit_log" in refused.err
+
+    site.sql("CREATE TABLE visits (id int PRIMARY KEY, at date)")
+    follow(site, refused.err, "--older-than", TABLE="visits", AGE="90d")
+    site.ok("install", "--at", NOW)
+    site.ok("init", "visits", "--older-than", "1y")
+    assert site.count("audit_log") == 61 > site.sql("SELECT count(*) FROM audit_log")[0][0]
+    file.write_text("datasets: [")
+    assert "moved rows: audit_log" in refusal_of(site, "init", "orders", *OLDER, "--force")
+    site.ok("init", "orders", "audit_log", *OLDER, "--force")
+    assert site.count("audit_log") == 61
 
 
 def test_a_table_ages_by_the_calendar_in_a_policy_of_a_released_form(site):

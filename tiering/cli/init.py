@@ -61,7 +61,10 @@ def init(
     file: Annotated[
         Path, typer.Option("--out", dir_okay=False, help="Write the drafted policy to this file.")
     ] = DEFAULT_FILE,
-    force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Replace the file, unless that drops or redefines a dataset with moved rows."),
+    ] = False,
     add_to: Annotated[
         Path | None, typer.Option("--add-to", dir_okay=False, help="Add the named tables to this policy file.")
     ] = None,
@@ -95,7 +98,8 @@ def init(
     saves the answer in .env. See docs/handbook/first-table.md.
 
     With --older-than or --add-to, the named tables are added to an existing policy file, and the rest of that file is
-    kept. With either option, the exit code is 3 if a named table cannot be drafted, or if nothing can.
+    kept. With either option, the exit code is 3 if a named table cannot be drafted, or if nothing can. With
+    --older-than alone, a table that is already in the file is drafted again, unless it has moved rows.
 
     Examples:
         tiering init orders --older-than 90d
@@ -134,10 +138,11 @@ def init(
     postgres, mongo = find_database_urls()
     with output.progress("inspect") as advance:
         datasets = existing.policies.datasets if existing else ()
-        candidates = inspect_databases(postgres, mongo, request, lambda *args: advance(1, *args), datasets)
+        may_redraft = existing.may_redraft if existing and not add_to else None
+        candidates = inspect_databases(postgres, mongo, request, lambda *args: advance(1, *args), datasets, may_redraft)
     if existing and not add_to and not candidates:
-        hint = "To change its rules, edit the file. To replace the whole file with a new draft, add --force."
-        raise errors.BadArgument("add", ", ".join(request.names), f"{file} has that already", hint)
+        cause = f"{file} has that already{', and it has moved rows' if existing.kept_names else ''}"
+        raise errors.BadArgument("draft", ", ".join(request.names), cause, "To change its rules, edit the file.")
     if existing:
         _add_datasets(existing, DraftReport(candidates, age, now, existing.policies.prices), as_json)
         return
@@ -163,11 +168,16 @@ def _file_exists_error(file: Path, names: list[str] | None) -> errors.BadArgumen
 
 
 def _write_draft(file: Path, report: DraftReport, request: DraftRequest, as_json: bool) -> None:
+    from tiering.cli.project import find_policy_file
+    from tiering.onboarding import require_moved_datasets_kept
     from tiering.onboarding.plan import draft_policy
 
     dataset_count = sum(len(candidate.family) for candidate in report.candidates if candidate.is_ready)
     is_written = bool(dataset_count if request.has_new_defaults else report.candidates)
     if is_written:
+        # Scripts that use the released forms overwrite scratch drafts, which no command reads.
+        if file.exists() and (request.has_new_defaults or file.resolve() == find_policy_file().resolve()):
+            require_moved_datasets_kept(file, report.candidates)
         _write_policy(file, draft_policy(report.candidates, report.age, report.now, report.prices))
         output.note(f"Wrote {file} with {plural(dataset_count, 'dataset')}.")
     else:
@@ -200,9 +210,12 @@ def _add_datasets(existing: ExistingPolicy, report: DraftReport, as_json: bool) 
     added = existing.add(report.candidates)
     if added:
         count_text = plural(len(added), "dataset")
-        output.note(f"Added {count_text} of the class {existing.class_name} to {file}: {abbreviate(added)}.")
+        verb = "Wrote" if any(map(existing.policies.dataset, added)) else "Added"
+        output.note(f"{verb} {count_text} of the class {existing.class_name} to {file}: {abbreviate(added)}.")
     elif not report.candidates:
         output.note(f"{file} has all of them already.")
+    if existing.kept_names:
+        output.note(f"Not drafted again, because rows have moved: {abbreviate(existing.kept_names)}.")
     if as_json:
         output.emit(report.build_document(file) | {"added": added}, as_json)
     else:

@@ -10,6 +10,7 @@ from .init import inspect_databases as inspect_databases
 from .install import install_policy as install_policy
 from .lake_directory import initialize_lake as initialize_lake
 from .lake_directory import require_suitable_stores as require_suitable_stores
+from .moved_datasets import require_moved_datasets_kept as require_moved_datasets_kept
 from .plan.time_columns import TimeColumn as TimeColumn
 from .stores.sampling import infer_time_field as infer_time_field
 from .uninstall import find_uninstall_obstacles as find_uninstall_obstacles

@@ -1,4 +1,4 @@
-"""Add datasets to an existing policy file, for `tiering init --add-to`."""
+"""Add datasets to an existing policy file, or draft them again, for `tiering init`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ import os
 import stat
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from functools import cached_property
 from pathlib import Path
 
 from tiering import errors
 from tiering.context import load_policies
-from tiering.model import Span
+from tiering.model import Dataset, Span
+from tiering.onboarding.moved_datasets import read_moved_datasets
 from tiering.onboarding.plan import additions
-from tiering.onboarding.plan.candidates import MoveAge, TieringCandidate
+from tiering.onboarding.plan.candidates import CandidateFinding, MoveAge, TieringCandidate
 from tiering.policy.reader import read_yaml
 from tiering.process.files import replace_file
 
@@ -30,6 +32,7 @@ class ExistingPolicy:
             raise errors.BadArgument(additions.OPERATION, str(file), exc.strerror or "unreadable", hint) from exc
         self.policies = load_policies(file)
         self._text = self._content.decode()  # with its byte order mark and line endings
+        self.kept_names: list[str] = []
         self._new_classes = {}
         if older_than is None:
             self.class_name, self.age = additions.choose_class(self._text, self.policies, class_name)
@@ -39,13 +42,28 @@ class ExistingPolicy:
         if all(policy.name != self.class_name for policy in self.policies.classes):
             self._new_classes[self.class_name] = definition
 
+    @cached_property
+    def _moved_names(self) -> set[str]:
+        return read_moved_datasets()
+
+    def may_redraft(self, dataset: Dataset) -> bool:
+        """Return whether a dataset's entry may be replaced. If moved rows prevent that, add it to `kept_names`."""
+        if any(
+            member.root.name == dataset.name and member.name in self._moved_names for member in self.policies.datasets
+        ):
+            self.kept_names.append(dataset.name)
+            return False
+        return dataset.is_tiered and bool(dataset.table or dataset.collection)
+
     def add(self, candidates: Sequence[TieringCandidate]) -> list[str]:
         """Add the tables and collections that are ready for tiering to the policy file, and return their dataset names.
 
-        Child tables are added with their parents. An error leaves the file unchanged.
+        Child tables are added with their parents. The earlier entries of a dataset that is drafted again, and of its
+        children, are removed. An error leaves the file unchanged.
         """
         document = read_yaml(self._text)
         existing_entries = document.get("datasets") or {}
+        roots = {dataset.name: dataset.root.name for dataset in self.policies.datasets}
         entries = {}
         for candidate in candidates:
             if not candidate.is_ready:
@@ -53,11 +71,20 @@ class ExistingPolicy:
             candidate.entry["class"] = self.class_name
             candidate.findings = additions.apply_class_condition(candidate.findings, document.get(self.class_name))
             for member in candidate.family:
-                member.findings += additions.compare_with_namesake(member.entry, existing_entries)
+                if member.dataset in existing_entries:
+                    member.findings += additions.compare_with_earlier(member.entry, existing_entries[member.dataset])
+                else:
+                    member.findings += additions.compare_with_namesake(member.entry, existing_entries)
                 entries[member.dataset] = member.entry
+            for name, root in roots.items():
+                if root == candidate.dataset and name not in entries:
+                    text = f"{name} is no longer its child, and was removed from the file"
+                    candidate.findings.append(CandidateFinding(text, needs_decision=True))
         if entries:
+            replaced = [name for name, root in roots.items() if name in entries or root in entries]
+            text = additions.remove_entries(self._text, str(self._file), replaced)
             try:
-                self._replace(additions.add_entries(self._text, str(self._file), entries, self._new_classes).encode())
+                self._replace(additions.add_entries(text, str(self._file), entries, self._new_classes).encode())
             except OSError as exc:
                 hint = "Make sure that the file and its directory are writable."
                 raise errors.BadArgument(additions.OPERATION, str(self._file), exc.strerror or "failed", hint) from exc

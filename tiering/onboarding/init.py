@@ -65,10 +65,12 @@ def inspect_databases(
     request: DraftRequest,
     progress: Callable[[str, int], None] = lambda name, total: None,
     existing_datasets: Sequence[Dataset] = (),
+    may_redraft: Callable[[Dataset], bool] | None = None,
 ) -> list[TieringCandidate]:
     """Inspect tables and collections as candidates for tiering, and return them largest first.
 
-    Tables and collections that belong to `existing_datasets` are skipped.
+    Tables and collections that belong to `existing_datasets` are skipped, unless `may_redraft` accepts their
+    dataset. A child is only drafted again together with its topmost parent.
 
     Raises:
         BadArgument: A name in the request does not exist, or a chosen column does not contain times.
@@ -90,6 +92,10 @@ def inspect_databases(
             or (candidate.accepted_names & {*only} if only else candidate.size_bytes >= request.size_bytes_min)
         ]
         existing = datasets_by_source(existing_datasets)
+        if may_redraft:
+            named = [existing.get((candidate.kind, candidate.name)) for candidate in selection]
+            redrafted = {dataset.name for dataset in named if dataset and not dataset.parent and may_redraft(dataset)}
+            existing = {source: dataset for source, dataset in existing.items() if dataset.root.name not in redrafted}
         selection = [candidate for candidate in selection if (candidate.kind, candidate.name) not in existing]
         selection.sort(key=lambda candidate: (-candidate.size_bytes, candidate.name))
         names = name_datasets([(candidate.kind, candidate.name) for candidate in all_candidates], existing_datasets)

@@ -1,12 +1,14 @@
-"""Add datasets to the text of a policy file.
+"""Add and remove datasets in the text of a policy file.
 
-Lines are only inserted. Loading and dumping the YAML would lose its comments and layout.
+Whole lines are inserted or removed. Loading and dumping the YAML would lose its comments and layout.
 """
 
 from __future__ import annotations
 
+import json
+import re
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -26,6 +28,8 @@ from tiering.policy.reader import read_yaml
 OPERATION = "add datasets to"
 
 Entry = Mapping[str, Any]
+
+_DRAFTED_COMMENT = re.compile(r" +# .+: about [\d,]+ rows?, ")
 
 
 def choose_class_for_age(text: str, policies: Policies, age: Span) -> tuple[str, Entry]:
@@ -96,6 +100,18 @@ def compare_with_namesake(entry: Entry, existing_entries: Mapping[str, Entry]) -
             return
 
 
+def compare_with_earlier(entry: Entry, earlier: Entry) -> Iterator[CandidateFinding]:
+    """Yield a warning with the settings that a dataset loses by being drafted again, which may be handwritten."""
+    lost = [
+        f"{key}: {json.dumps(value, ensure_ascii=False, default=str)}"
+        for key, value in earlier.items()
+        if entry.get(key) != value
+    ]
+    if lost:
+        text = f"its earlier entry was replaced, and had {', '.join(lost)}"
+        yield CandidateFinding(text, "Write back what you still need.", needs_decision=True)
+
+
 def _table_name(entry: Entry) -> str:
     return str(entry.get("table", "")).rpartition(".")[2].strip('"')
 
@@ -114,6 +130,45 @@ def add_entries(text: str, file: str, entries: Mapping[str, Entry], classes: Map
         if finding.severity is LintSeverity.PROBLEM:
             raise errors.PolicyError(OPERATION, file, f"{finding.key}: {finding.text}", finding.remedy)
     return new_text
+
+
+def remove_entries(text: str, file: str, names: Collection[str]) -> str:
+    """Remove dataset entries from a policy file's text, with the comments that `tiering init` wrote above them.
+
+    Raises:
+        PolicyError: The YAML layout does not allow that.
+    """
+    if not names:
+        return text
+    nodes: list[Any] = []
+    document = read_yaml(text, nodes.append)
+    lines = text.splitlines(keepends=True)
+    sections = {key.value: value for key, value in nodes[-1].value}
+    removed = set[int]()
+    for key, _ in sections["datasets"].value:
+        if key.value in names:
+            removed.update(_find_entry_lines(lines, key.start_mark.line, key.start_mark.column))
+    new_text = "".join(line for number, line in enumerate(lines) if number not in removed)
+    kept = {name: entry for name, entry in document["datasets"].items() if name not in names}
+    with suppress(yaml.YAMLError):
+        if read_yaml(new_text) == {**document, "datasets": kept or None}:
+            return new_text
+    cause = f"the entries of {', '.join(names)} cannot be removed without changing the rest of the file"
+    raise errors.PolicyError("replace datasets in", file, cause, "Edit those entries by hand.")
+
+
+def _find_entry_lines(lines: list[str], key_line: int, indent: int) -> range:
+    end = key_line + 1
+    while end < len(lines) and not lines[end][: indent + 1].strip():
+        end += 1
+    while lines[end - 1].isspace():
+        end -= 1
+    for number in reversed(range(key_line)):
+        if not lines[number].lstrip().startswith("#"):
+            break
+        if _DRAFTED_COMMENT.match(lines[number]):
+            return range(number, end)
+    return range(key_line, end)
 
 
 def _insert_lines(text: str, entries: Mapping[str, Entry], classes: Mapping[str, Entry]) -> str | None:
