@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cli.test_run_all import AT, Project
+from tests.cli.new_project import AT, Project
 from tests.handbook.first_table import remove_tiering, tier_the_first_table
 from tests.handbook.shop import open_shop
 
