@@ -848,8 +848,8 @@ def read_policies(file: Path) -> str:
         return read_text(file)
     except OSError as exc:
         hint = (
-            "Set TIERING_POLICIES to the path of your policy file, or run from the project's directory. For an "
-            f"example policy, see {find_policies()}."
+            "Set TIERING_POLICIES to the path of your policy file, or run from the project's directory. To draft a "
+            "policy, run `tiering init TABLE --older-than 90d`."
         )
         if file == OWN_POLICIES and isinstance(exc, FileNotFoundError):
             hint = (

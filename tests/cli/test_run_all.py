@@ -1,22 +1,15 @@
 """`tiering init` and `tiering run` without a kind, as a new user types them. The schema `plain` is the oracle."""
 
-import io
 import json
-import os
-import pty
-import sys
-from contextlib import chdir, closing, redirect_stdout
 from itertools import count
 
-import psycopg2
 import pytest
 from pymongo import MongoClient
 
+from tests.cli.new_project import AT, Project
 from tests.hints.following import printed_commands
 from tests.support.commands import run_in_process
 from tests.support.setups.installation import Installation
-from tests.text.outputs import terminal
-from tiering.cli import commands as cli
 from tiering.cli.lifecycle.due_work import run_moves
 from tiering.context import open_current_stores
 from tiering.lifecycle import run_due_work
@@ -24,83 +17,7 @@ from tiering.lifecycle.plan.backlog import SHORT_PASS_UNITS
 from tiering.policy.instants import parse_instant
 
 slow = pytest.mark.slow
-
-# An order a day, with two items each. The old ones are from January and February 2024.
-TABLES = """
-CREATE TABLE orders (id bigint PRIMARY KEY, total numeric(10, 2), created_at timestamptz NOT NULL);
-CREATE TABLE items (id bigint PRIMARY KEY, order_id bigint NOT NULL REFERENCES orders ON DELETE CASCADE, product text);
-CREATE INDEX ON orders (created_at);
-CREATE INDEX ON items (order_id);
-INSERT INTO orders SELECT n, n * 1.25, timestamptz '2024-01-01 12:00Z' + n * interval '1 day'
-FROM generate_series(0, 59) n;
-INSERT INTO orders VALUES (100, 1, '{newest}');
-INSERT INTO items SELECT id * 2 + n, id, 'tea' FROM orders, generate_series(0, 1) n;
-ANALYZE orders, items;
-"""
-AT = "2024-06-15T00:00Z"
-POLICY = """
-history: {ages}
-datasets:
-  orders: {{class: history, table: public.orders, time_column: created_at, key: [id], unit: {unit}}}
-  items: {{parent: orders, table: public.items, key: [id]}}
-"""
-
-
-class Project:
-    """An empty directory, and a shell in which only the database's URL is exported."""
-
-    def __init__(self, settings, directory):
-        self.url = settings.hot_pg_url.get_secret_value()
-        self.directory = directory
-        self.new_terminal = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
-        self.variables = self.new_terminal | {"TIERING_HOT_PG_URL": self.url}
-        tables = TABLES.format(newest=AT)
-        self.sql(f"{tables}; CREATE SCHEMA plain; SET search_path = plain; {tables}")
-
-    def sql(self, statement):
-        with closing(psycopg2.connect(self.url)) as connection, connection, connection.cursor() as cursor:
-            cursor.execute(statement)
-            return cursor.fetchall() if cursor.description else None
-
-    def write_policy(self, ages="{warm_to_cold: 1mo, retention: never}", unit="1mo", more=""):
-        (self.directory / "policies.yaml").write_text(POLICY.format(ages=ages, unit=unit) + more)
-
-    def tiering(self, *words, code=0, variables=None):
-        done = run_in_process(variables or self.variables, self.directory, *words)
-        assert done.returncode == code, done.stdout + done.stderr
-        return done
-
-    def run(self, *words, code=0, at=AT):
-        return json.loads(self.tiering("run", "--at", at, "--json", *words, code=code).stdout)
-
-    def run_on_terminal(self, answer, monkeypatch):
-        """Return the exit code of `tiering run`, and what it has shown before and after its question."""
-        monkeypatch.setenv("TIERING_HOT_PG_URL", self.url)
-        ours, theirs = pty.openpty()
-        os.write(ours, answer)
-        stdin = sys.stdin
-        try:
-            with open(theirs) as sys.stdin, terminal() as shown, redirect_stdout(io.StringIO()), chdir(self.directory):
-                code = cli.run(["run", "--at", AT])
-        finally:
-            sys.stdin = stdin
-            os.close(ours)
-        return code, " ".join(b"".join(shown).decode().split())
-
-    def relations(self):
-        return self.sql("SELECT relnamespace::regnamespace::text, relname FROM pg_class ORDER BY 1, 2")
-
-    def files(self):
-        return sorted(path.name for path in self.directory.iterdir())
-
-    def hot_ids(self):
-        return [row[0] for row in self.sql("SELECT id FROM public.orders ORDER BY id")]
-
-    def assert_same_rows(self, variables=None):
-        for query in ("SELECT id, (total * 100)::bigint FROM {}orders", "SELECT id, order_id, product FROM {}items"):
-            answer = self.tiering("query", f"{query.format('')} ORDER BY 1", "--json", variables=variables)
-            rows = [tuple(row) for row in json.loads(answer.stdout)["rows"]]
-            assert rows == self.sql(f"{query.format('plain.')} ORDER BY 1")
+LOGINS = "  logins: {class: history, table: public.logins, time_column: created_at, key: [id], unit: 1mo}"
 
 
 @pytest.fixture
@@ -118,6 +35,42 @@ def test_a_query_before_the_first_run_says_that_tiering_is_not_installed(project
     variables = project.variables | {"TIERING_LAKE": str(project.directory / "lake")}
     refused = project.tiering("query", "SELECT count(*) FROM orders", code=1, variables=variables)
     assert refused.stderr.startswith("Tiering is not installed")
+
+
+@slow
+def test_a_new_terminal_finds_an_exported_lake_and_a_lost_env_file_is_explained(project):
+    project.write_policy()
+    lake = project.directory / "archive"
+    variables = project.variables | {"TIERING_LAKE": str(lake)}
+    done = project.tiering("run", "--at", AT, "--yes", variables=variables)
+    assert f"The lake is the directory {lake}." in done.stderr
+    project.assert_same_rows(project.new_terminal)
+
+    (project.directory / ".env").unlink()
+    assert f"TIERING_LAKE={lake} " in project.tiering("run", code=2).stderr
+    lake.rename(project.directory / "elsewhere")
+    assert f"{lake}, which no longer exists" in project.tiering("run", code=2).stderr
+
+
+@slow
+def test_a_dataset_that_was_removed_from_the_policy_is_not_forgotten_silently(project):
+    project.sql("CREATE TABLE logins (LIKE orders INCLUDING ALL); INSERT INTO logins TABLE orders")
+    project.write_policy(more=LOGINS)
+    project.run("--yes")
+    project.write_policy()
+    warning = "logins has moved rows, but is no longer in"
+    assert warning in project.tiering("run", "--at", AT).stderr
+    assert warning in project.tiering("query", "SELECT count(*) FROM public.Logins").stderr
+    assert project.tiering("query", "SELECT count(*) FROM orders").stderr == ""
+
+
+@slow
+def test_the_first_plan_says_that_it_has_stopped_counting(project):
+    project.sql("""CREATE TABLE logins (LIKE orders INCLUDING ALL) WITH (autovacuum_enabled = off);
+                   INSERT INTO logins SELECT n, 1, '2024-01-01Z' FROM generate_series(1, 30000) n""")
+    project.sql("INSERT INTO logins SELECT 0, 1, created_at FROM orders WHERE id = 100")
+    project.write_policy(more=LOGINS)
+    assert "at least 20,000" in project.tiering("run", "--dry-run", "--at", "2024-06-15T00:00Z").stdout
 
 
 def test_two_commands_move_a_table_with_its_child_and_a_new_terminal_reads_all_rows(project):

@@ -7,16 +7,26 @@ the two apart, so the commands that create or start something ask it, and save t
 
 from __future__ import annotations
 
-from contextlib import closing
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tiering import errors
 from tiering.cli import output
 from tiering.model.definition import Definition
 
+if TYPE_CHECKING:
+    from psycopg2.extensions import connection as Connection
+
+    from tiering.stores.opening import Stores
+
 POLICIES = "TIERING_POLICIES"
+LAKE = "TIERING_LAKE"
 HOT_URL = "TIERING_HOT_PG_URL"
 WARM_URL = "TIERING_WARM_PG_URL"
+ADDRESSES = (HOT_URL, WARM_URL, "TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL")
 STACK = Path(".stack")
 
 
@@ -56,14 +66,50 @@ def find_policy_file() -> Path:
     return configured_policies()
 
 
-def read_installed_datasets(env_file: Path = Path(".env")) -> dict[str, Definition | None] | None:
-    """Return the datasets in the ledger with their definitions, or None if the database has no ledger.
+def save_exported_settings(env_file: Path = Path(".env")) -> None:
+    """Copy the exported addresses of a project with its own `policies.yaml` to `env_file`, if that has no database.
 
-    Only a database URL is needed. A dataset that an early release installed has no definition.
+    Without them, a new terminal would find neither the moved rows nor the policy.
     """
+    from tiering.config.env_file import save_variables
+
+    if variables := _list_unsaved_settings(env_file):
+        save_variables(env_file, variables)
+        output.note(f"Saved {' and '.join(variables)} in {env_file}.")
+
+
+def _list_unsaved_settings(env_file: Path) -> dict[str, str]:
+    from tiering.settings import OWN_POLICIES, is_own_project, read_variables
+
+    lines, exported = read_variables(env_file)
+    # Whoever exports the policy's path as well, as a container does, manages the settings elsewhere.
+    if lines.get(HOT_URL) or exported.get(POLICIES) or not os.access(env_file.absolute().parent, os.W_OK):
+        return {}
+    if not (OWN_POLICIES.is_file() and is_own_project(lines | exported)):
+        return {}
+    return {name: exported[name] for name in (*ADDRESSES, LAKE) if exported.get(name)}
+
+
+def describe_removed_datasets(stores: Stores) -> list[tuple[set[str], str]]:
+    """For each dataset that has moved rows but is missing from the policy, return its names and a warning."""
+    from tiering.stores.ledger.definitions import list_removed_datasets
+
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
+        removed = list_removed_datasets(connection, {dataset.name for dataset in stores.policies.datasets})
+    return [
+        (
+            {name, source.rpartition(".")[2]},
+            f"{name} has moved rows, but is no longer in {stores.policies.file}, so Tiering does not read or manage "
+            "them. Put the dataset back into that file.",
+        )
+        for name, source in removed.items()
+    ]
+
+
+@contextmanager
+def open_ledger(env_file: Path = Path(".env")) -> Iterator[Connection]:
+    """Open a read-only transaction in the ledger's database, for which only its URL is needed."""
     from tiering.settings import load_url
-    from tiering.stores.ledger.definitions import read_definitions
-    from tiering.stores.ledger.installation import is_ledger_installed, known_datasets
     from tiering.stores.postgres.connection import Postgres
 
     url = load_url(WARM_URL if has_variable(WARM_URL, env_file) else HOT_URL, env_file)
@@ -71,6 +117,18 @@ def read_installed_datasets(env_file: Path = Path(".env")) -> dict[str, Definiti
         closing(Postgres(url, "PostgreSQL")) as database,
         database.transaction("inspect", "the ledger", read_only=True) as connection,
     ):
+        yield connection
+
+
+def read_installed_datasets(env_file: Path = Path(".env")) -> dict[str, Definition | None] | None:
+    """Return the datasets in the ledger with their definitions, or None if the database has no ledger.
+
+    Only a database URL is needed. A dataset that an early release installed has no definition.
+    """
+    from tiering.stores.ledger.definitions import read_definitions
+    from tiering.stores.ledger.installation import is_ledger_installed, known_datasets
+
+    with open_ledger(env_file) as connection:
         if not is_ledger_installed(connection):
             return None
         definitions, _ = read_definitions(connection)
@@ -92,7 +150,9 @@ def _may_use_built_in_policy(stack_directory: Path, env_file: Path) -> bool:
     from tiering.settings import configured_policies
 
     if not has_variable(HOT_URL, env_file):
-        return (stack_directory / "postgres").exists()  # `up` will write the lost `.env` again
+        # `up` will write the lost `.env` again. PostgreSQL alone proves nothing, because Prefect needs it too.
+        has_mongo = has_variable("TIERING_HOT_MONGO_URL", env_file) or any(stack_directory.glob("mongo/*"))
+        return (stack_directory / "postgres").exists() and has_mongo
     try:
         installed = read_installed_datasets(env_file) or {}
     except errors.TieringError:

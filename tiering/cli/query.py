@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from dataclasses import replace
 from enum import StrEnum
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tiering.cli import output
+from tiering.cli import output, project
 from tiering.cli.common import Json, parse_time_option
 from tiering.context import open_current_stores
 from tiering.model.text import plural
@@ -96,6 +97,10 @@ def query(
     text = sys.stdin.read() if statement == "-" else statement
     with open_current_stores() as stores, open_spool(stores.scratch_dir) as spool:
         result, warnings = _run_query(stores, text, engine, memory, temp_mb_max, spool if form else None)
+        words = set(re.findall(r"[\w$]+", text.lower()))
+        for names, warning in project.describe_removed_datasets(stores):
+            if any(name.lower() in words for name in names):
+                warnings.append(warning)
         extra = {"warnings": warnings} if warnings else {}
         if out_file and form:
             _export_result(result, out_file, form, as_json, extra)

@@ -74,6 +74,7 @@ def up(
 
         supervisor.claim_stack(directory)
     project.settle_policy_file(directory)
+    project.save_exported_settings()
     with show_progress() as report:
         timings = startup.start_platform(directory, report)
         problems = startup.wait_for_services(directory, report)

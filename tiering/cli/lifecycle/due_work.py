@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tiering import errors
-from tiering.cli import output
+from tiering.cli import output, project
 from tiering.cli.common import actor, confirm_future, is_interactive
 from tiering.cli.lifecycle import first_run, tenants, work_summary
 from tiering.cli.reconcile import reconcile_if_routine
@@ -30,7 +31,7 @@ OUT_OF_TIME = "The time of --max-time is over. The next run continues with whate
 def run_all(
     dataset: str | None,
     at: datetime | None,
-    is_time_up: Callable[[], bool] | None,
+    time_limit: timedelta | None,
     *,
     dry_run: bool,
     yes: bool,
@@ -52,13 +53,17 @@ def run_all(
     datasets = select_families(policies, [target.name for target in chosen])
     with open_stores(settings, policies) as stores:
         new_datasets = first_run.find_new_datasets(stores, datasets)
+        output.notes(f"WARNING: {warning}" for _, warning in project.describe_removed_datasets(stores))
         if dry_run:
             work_summary.show_plan(stores, datasets, new_datasets, lake, now, as_json)
             return
         _confirm(stores, datasets, new_datasets, lake, now, yes=yes)
+    is_time_up = start_timer(time_limit)  # only now, because the user may have taken long to answer
     if lake:
         first_run.save_lake(lake)
         settings = load_settings()
+    elif new_datasets:
+        project.save_exported_settings()
     with open_current_stores() as stores:
         problems = _install(settings, stores, new_datasets, now)
         if problems:
@@ -76,6 +81,14 @@ def run_all(
     for problem in problems:
         result.add_problem(problem)
     _show_result(datasets, new_datasets, result, now, as_json)
+
+
+def start_timer(limit: timedelta | None) -> Callable[[], bool] | None:
+    """Return a function that says whether the time of --max-time has passed, or None without that option."""
+    if limit is None:
+        return None
+    deadline = time.monotonic() + limit.total_seconds()
+    return lambda: time.monotonic() >= deadline
 
 
 def _install(
@@ -122,7 +135,7 @@ def _confirm(
         plan = work_summary.plan_work(stores, datasets, new_datasets, now)
         first_names = {dataset.name for dataset in first_datasets}
         if new_datasets or any(work.dataset in first_names for work in plan.work):
-            texts = [*plan.notes, *first_run.describe_installation(new_datasets, lake)]
+            texts = [*plan.notes, *first_run.describe_installation(stores, new_datasets, lake)]
             first_run.confirm(texts, plan.table(), yes=yes)
             return
     confirm_future(now, yes, "Do", lambda: _future_table(stores, datasets, now))

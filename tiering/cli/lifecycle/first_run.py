@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING
 from tiering import errors
 from tiering.cli import output, project
 from tiering.cli.common import confirm_deletion, is_interactive
+from tiering.cli.project import LAKE
+from tiering.model.buckets import describe_location
 
 if TYPE_CHECKING:
     from tiering.model import Dataset
     from tiering.stores.opening import Stores
 
-LAKE = "TIERING_LAKE"
 OFFERED_LAKE = "lake"
 
 
@@ -45,13 +46,30 @@ def offer_lake() -> Path | None:
         return None
     if project.read_installed_datasets() is not None:
         cause = "Tiering is already installed in this database, but the location of its lake is not set"
-        hint = f"Run the command in the project directory that has the installation's `.env`, or set {LAKE}."
-        raise errors.SettingsError("read settings", LAKE, cause, hint)
+        raise errors.SettingsError("read settings", LAKE, cause, _describe_recorded_lake())
     directory = Path(OFFERED_LAKE).absolute()
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         hint = f"Set {LAKE} to the absolute path of a new directory, or to s3://BUCKET/PREFIX."
         raise errors.SettingsError("create the lake in", str(directory), "the path is already in use", hint)
     return directory
+
+
+def _describe_recorded_lake() -> str:
+    from tiering.stores.ledger.installation import read_lake_location
+
+    with project.open_ledger() as connection:
+        location = read_lake_location(connection)
+    hint = "Run the command in the project directory that has the installation's `.env`"
+    if not location:
+        return f"{hint}, or set {LAKE}."
+    if not location.startswith("/"):
+        return f"{hint}, or set the variables for its lake, which is in {location}."
+    if Path(location).exists():
+        return f"{hint}, or add the line {LAKE}={location} to `.env`."
+    return (
+        f"The lake was in {location}, which no longer exists. If you have moved it, set {LAKE} to its new path. If it "
+        "is lost, see docs/reference/object-stores.md#a-directory."
+    )
 
 
 def save_lake(directory: Path) -> None:
@@ -60,7 +78,7 @@ def save_lake(directory: Path) -> None:
     from tiering.settings import ENV_FILE, read_variables
 
     lines, exported = read_variables()
-    names = (project.HOT_URL, project.WARM_URL, "TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL", project.POLICIES)
+    names = (*project.ADDRESSES, project.POLICIES)
     variables = {name: exported[name] for name in names if exported.get(name, "") not in ("", lines.get(name))}
     save_variables(ENV_FILE, variables | {LAKE: str(directory)})
 
@@ -90,7 +108,7 @@ def find_new_datasets(stores: Stores, datasets: Sequence[Dataset]) -> list[Datas
     return new_datasets
 
 
-def describe_installation(new_datasets: Sequence[Dataset], lake: Path | None) -> list[str]:
+def describe_installation(stores: Stores, new_datasets: Sequence[Dataset], lake: Path | None) -> list[str]:
     """Say what the first run will create."""
     texts = []
     if new_datasets:
@@ -100,6 +118,8 @@ def describe_installation(new_datasets: Sequence[Dataset], lake: Path | None) ->
             f"No bucket is set, so the moved rows go to the directory {lake}, which will hold their ONLY COPY."
         )
         texts.append("Tiering will save that choice and the database's URL in `.env`.")
+    elif new_datasets:
+        texts.append(f"The lake is the {describe_location(stores.lake_bucket)}.")
     return texts
 
 

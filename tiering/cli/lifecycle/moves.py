@@ -5,10 +5,9 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import astuple
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -51,18 +50,15 @@ def _parse_transition(name: str) -> TransitionName:
     return TransitionName(name)
 
 
-def _parse_time_limit(text: str | None) -> Callable[[], bool] | None:
-    """Return a function that says whether the time of --max-time has passed, or None without that option."""
+def _parse_time_limit(text: str | None) -> timedelta | None:
     from tiering.policy.reader import PolicyKey
 
     if text is None:
         return None
     try:
-        seconds = PolicyKey("").read_duration(text).total_seconds()
+        return PolicyKey("").read_duration(text)
     except errors.PolicyError:
         raise typer.BadParameter("write a duration such as 45s, 30min or 2h", param_hint="--max-time") from None
-    deadline = time.monotonic() + seconds
-    return lambda: time.monotonic() >= deadline
 
 
 _TRANSITION = typer.Argument(
@@ -117,10 +113,10 @@ def run(
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
-    is_time_up = _parse_time_limit(max_time)
+    time_limit = _parse_time_limit(max_time)
     project.settle_policy_file()
     if transition is None:
-        due_work.run_all(dataset, now if at else None, is_time_up, dry_run=dry_run, yes=yes, as_json=as_json)
+        due_work.run_all(dataset, now if at else None, time_limit, dry_run=dry_run, yes=yes, as_json=as_json)
         return
     kind = ACCEPTED_TRANSITIONS[transition]
     settings = load_settings()
@@ -134,7 +130,7 @@ def run(
             return
         if kind is Transition.EXPIRE:
             confirm_future(now, yes, "Expire", lambda: due_work.expiring_table(stores, targets, now))
-        result = due_work.run_moves(stores, targets, [kind], now, settings.fan_out, is_time_up)
+        result = due_work.run_moves(stores, targets, [kind], now, settings.fan_out, due_work.start_timer(time_limit))
     _show_run(kind, now, result, as_json)
 
 

@@ -53,17 +53,22 @@ class WorkPlan:
 
     def table(self) -> output.Table:
         """Return the plan as a table."""
-        return work_table("plan" if self.work else "due now", self.work)
+        return work_table("plan" if self.work else "due now", self.work, is_plan=True)
 
 
-def work_table(title: str, work: Sequence[Work]) -> output.Table:
+def work_table(title: str, work: Sequence[Work], *, is_plan: bool = False) -> output.Table:
     """Lay out planned or finished work."""
+    from tiering.lifecycle.planning import COUNTED_MAX
+
     rows = []
     for item in work:
-        row_count = "with its parent" if item.row_count is None else item.row_count
+        row_count: int | str = "with its parent" if item.row_count is None else item.row_count
+        if is_plan and (item.row_count or 0) >= COUNTED_MAX:
+            # Counting stops at that number, and a table without statistics has no better estimate.
+            row_count = f"{'at least' if item.row_count == COUNTED_MAX else 'about'} {item.row_count:,}"
         before = f"{item.before:%Y-%m-%d %H:%M}".removesuffix(" 00:00")
         rows.append((item.dataset, _DESCRIPTIONS.get(item.kind, item.kind), row_count, before))
-    return output.Table(title, ["dataset", "work", "rows", "from before"], rows)
+    return output.Table(title, ["dataset", "work", "rows", "older than"], rows)
 
 
 def _add_up(moves: Iterable[tuple[Unit, str, int]]) -> list[Work]:
@@ -152,7 +157,7 @@ def show_plan(
         "notes": plan.notes,
     }
     output.emit(document, as_json, plan.table())
-    output.notes([*plan.notes, *first_run.describe_installation(new_datasets, lake)])
+    output.notes([*plan.notes, *first_run.describe_installation(stores, new_datasets, lake)])
     output.note("Nothing was changed. To go ahead, run `tiering run`.")
 
 
@@ -198,7 +203,8 @@ def suggest_next_steps(result: DueWorkResult, work: Sequence[Work], *, is_first:
             moves.report.describe_waits() or moves.report.leased for moves in result.moves
         )
         return ["No rows were due. To see when the next ones are, run `tiering plan`."] if is_idle else []
-    moved = [item.dataset for item in work if item.kind in _LEAVING]
+    expired = {item.dataset: item.row_count for item in work if item.kind == "expire"}
+    moved = [item.dataset for item in work if item.kind in _LEAVING and item.row_count != expired.get(item.dataset)]
     if not moved:
         return []
     steps = [f"To read all rows, run `tiering query 'SELECT count(*) FROM {moved[0]}'`."]

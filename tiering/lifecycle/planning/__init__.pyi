@@ -4,6 +4,7 @@ from .hot_survey import read_grid as read_grid
 from .hot_survey import survey_hot_table as survey_hot_table
 from .placement import AppliedPlacement as AppliedPlacement
 from .placement import place_dataset as place_dataset
+from .row_survey import COUNTED_MAX as COUNTED_MAX
 from .survey import list_remaining_units as list_remaining_units
 from .survey import read_active_pins as read_active_pins
 from .survey import require_dataset as require_dataset

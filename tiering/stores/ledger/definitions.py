@@ -6,6 +6,8 @@ Functions join the caller's transaction.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from psycopg2.extensions import connection as Connection
 
 from tiering.model.definition import Definition
@@ -47,6 +49,13 @@ def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dic
     )
     definitions = {name: Definition.from_json(text) for name, text, _ in rows if text is not None}
     return definitions, {name: source for name, text, source in rows if text is None}
+
+
+def list_removed_datasets(connection: Connection, names: Collection[str]) -> dict[str, str]:
+    """Return the table or collection of each dataset that has moved rows, but is not among the policy's `names`."""
+    removed = {name: known.source for name, known in read_definitions(connection)[0].items() if name not in names}
+    statement = "SELECT FROM tiering.unit WHERE dataset = %s AND tier IN ('warm', 'cold') LIMIT 1"
+    return {name: source for name, source in removed.items() if fetch(connection, statement, (name,))}
 
 
 def put_definition(connection: Connection, dataset: str, definition: Definition) -> None:

@@ -34,6 +34,14 @@ def known_datasets(connection: Connection) -> list[str]:
     return [name for (name,) in fetch(connection, statement)]
 
 
+def read_lake_location(connection: Connection) -> str | None:
+    """Return the directory or the `s3://` address in which the installed Iceberg tables are, if there are any."""
+    if not relation_exists(connection, "tiering.iceberg_tables"):
+        return None
+    rows = fetch(connection, "SELECT metadata_location FROM tiering.iceberg_tables LIMIT 1")
+    return str(rows[0][0]).rpartition("/iceberg/")[0].removeprefix("file://") if rows else None
+
+
 def has_recorded_table(connection: Connection, dataset: str) -> bool:
     """Return whether a dataset has been installed as a PostgreSQL table, as shown by its recorded columns."""
     has_columns = fetch(connection, "SELECT FROM tiering.lake_column WHERE dataset = %s LIMIT 1", (dataset,))
