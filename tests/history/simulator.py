@@ -421,7 +421,9 @@ class Simulator(ClientOperations):
             where = f"ts >= '{time_of(span[0])}' AND ts < '{time_of(span[-1] + 1)}'" if span != days else "true"
             if dataset == op.TABLE and self.world.has_views:
                 self._check_view(span, where, is_lost)
-            ran = self.world.tiering("query", f"SELECT person, ts, note FROM {dataset} WHERE {where}", "--json")
+            engine = ("duckdb", "auto")[self.counts["queries checked"] % 2]
+            statement = f"SELECT person, ts, note FROM {dataset} WHERE {where}"
+            ran = self.world.tiering("query", statement, "--json", "--engine", engine)
             if ran.code:
                 require(is_lost or not self.model.is_reconciled, "a query fails", ran.err)
                 self.counts["queries refused"] += 1

@@ -1,4 +1,4 @@
-"""The default engine beside an untiered twin: it gives PostgreSQL's answer, a warning, or an error with a remedy."""
+"""The engine `duckdb` beside an untiered twin: it gives PostgreSQL's answer, a warning, or an error with a remedy."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from tests.support.iceberg_reader import has_extension_wheels
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation, is_same_value
 from tiering.context import load_policies
-from tiering.query.api import query
-from tiering.query.plan import dialect
+from tiering.model.defaults import QueryEngine
+from tiering.query import QueryOptions, run_query
 from tiering.query.plan.syntax import BadQuery
 from tiering.query.stores.duck import IS_VERSION_1
 from tiering.stores.opening import open_stores
@@ -27,10 +27,10 @@ def site(module_settings, tmp_path_factory):
             yield opened
 
 
-def run(site, statement, **options):
+def run(site, statement, engine=QueryEngine.DUCKDB, **options):
     """Return the rows and the warnings."""
     warnings = []
-    result = query(site.stores, statement, warn=warnings.append, is_ad_hoc=True, **options)
+    result = run_query(site.stores, statement, engine, QueryOptions(None, warnings.append, **options)).rows
     return list(zip(*(column.to_pylist() for column in result.columns), strict=True)), warnings
 
 
@@ -40,7 +40,7 @@ def compare(site, queries):
 
     def read(statement):
         rows, warnings = run(site, statement)
-        assert all("--engine postgres" in warning for warning in warnings)
+        assert all("--engine " in warning for warning in warnings)
         warned_statements.update([statement] if warnings else [])
         return rows
 
@@ -53,7 +53,19 @@ def compare(site, queries):
 def test_tpch_is_answered_as_by_postgresql(site):
     comparison, warned = compare(site, TPCH.queries())
     assert len(comparison.equal) == 22
-    assert warned == {"q1", "q8", "q14", "q17", "q22"}, "those with a quotient or an average of decimals"
+    with_quotients = {"q1", "q8", "q14", "q17", "q22"}
+    with_years_or_padding = {"q7", "q9", "q12", "q19"}
+    assert warned == with_quotients | with_years_or_padding
+
+
+def test_auto_answers_every_report_as_postgresql_does(site):
+    def read(statement):
+        rows, warnings = run(site, statement, QueryEngine.AUTO)
+        assert warnings == []
+        return rows
+
+    queries = DASHBOARD.queries() | TPCH.queries()
+    assert len(site.compare(queries, read).equal) == len(queries)
 
 
 def test_every_difference_has_a_warning(site):
@@ -63,7 +75,8 @@ def test_every_difference_has_a_warning(site):
     assert set(comparison.failed) == {"month_label", "date_bin", "json_contains", "group_by_key", *refused_by_version_1}
     assert all("--engine postgres" in error for error in comparison.failed.values())
     dialect_names = {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast", "rollup"}
-    assert warned == {*dialect_names, "top_amounts"}
+    assert warned >= {*dialect_names, "top_amounts"}
+    assert len(set(comparison.equal) - warned) >= 8, "plain statements have no warning"
     assert set(comparison.different) <= warned
     with_explicit_order = {
         "top_amounts": queries["top_amounts"].replace("DESC", "DESC NULLS FIRST"),
@@ -78,56 +91,60 @@ def count(condition):
     return f"count(*) FILTER (WHERE {condition})"
 
 
-DIFFERENCES = (  # the warning, the expression, and the remedy
-    (dialect.INTEGER_DIVISION, "sum(qty / 2)", "sum(qty // 2)"),
-    (dialect.LIKE_ESCAPE, count(r"path LIKE '%user\_list%'"), count(r"path LIKE '%user\_list%' ESCAPE '\'")),
-    (dialect.SIMILAR_TO, count("path SIMILAR TO '/api/%'"), count("regexp_full_match(path, '/api/.*')")),
-    (dialect.REGEX_MATCH, count("path !~ '^/api/'"), count("NOT regexp_matches(path, '^/api/')")),
-    (dialect.FLOAT_CAST, "sum(amount)::float", "sum(amount)::float8"),
-    (dialect.NUMERIC_CAST, "min(amount * 0.001)::numeric", "min(amount * 0.001)::numeric(38, 10)"),
+DIFFERENCES = (  # the expression, and how to get PostgreSQL's result from DuckDB
+    ("sum(qty / 2)", "sum(qty // 2)"),
+    (count(r"path LIKE '%user\_list%'"), count(r"path LIKE '%user\_list%' ESCAPE '\'")),
+    (count("path SIMILAR TO '/api/%'"), count("regexp_full_match(path, '/api/.*')")),
+    (count("path !~ '^/api/'"), count("NOT regexp_matches(path, '^/api/')")),
+    ("sum(amount)::float", "sum(amount)::float8"),
+    ("min(amount * 0.001)::numeric", "min(amount * 0.001)::numeric(38, 10)"),
     (
-        dialect.PERCENTILE,
         "percentile_cont(0.5) WITHIN GROUP (ORDER BY amount) FILTER (WHERE id < 3)",
         "percentile_cont(0.5) WITHIN GROUP (ORDER BY amount::float8) FILTER (WHERE id < 3)",
     ),
-    (dialect.SECONDS, "max(extract(second FROM created_at))", "max(extract(microseconds FROM created_at)) * 0.000001"),
-    (dialect.ROUNDED_HALVES, "sum(round(latency))", "sum(round_even(latency, 0))"),
-    (dialect.REAL_OPERAND, count("ratio > 0.1"), count("ratio::float8 > 0.1")),
-    (dialect.REAL_OPERAND, "max(ratio * 3)", "max(ratio::float8 * 3)"),
-    (dialect.EMPTY_ARRAY, count("array_length(tags, 1) IS NULL"), count("nullif(len(tags), 0) IS NULL")),
-    (dialect.ZONE_OFFSET, "max(created_at) AT TIME ZONE 'UTC+8'", "max(created_at) AT TIME ZONE 'Etc/GMT+8'"),
-    (dialect.LENGTH_CAST, count("city::varchar(3) = 'Gie'"), count("left(city, 3) = 'Gie'")),
-    (dialect.PADDING, "max(country)", "rpad(max(country), 3, ' ')"),
-    (dialect.LETTER_CASE, count("upper(city) = 'GIEẞEN'"), None),
-    (dialect.SUBSTRING_PATTERN, "max(substring(path FROM '1'))", "max(regexp_extract(path, '1'))"),
-    (dialect.ROW_COMPARISON, count("(qty, id) > (5, 9)"), count("qty > 5 OR qty = 5 AND id > 9")),
+    ("max(extract(second FROM created_at))", "max(extract(microseconds FROM created_at)) * 0.000001"),
+    ("sum(round(latency))", "sum(round_even(latency, 0))"),
+    (count("ratio > 0.1"), count("ratio::float8 > 0.1")),
+    ("max(ratio * 3)", "max(ratio::float8 * 3)"),
+    (count("array_length(tags, 1) IS NULL"), count("nullif(len(tags), 0) IS NULL")),
+    ("max(created_at) AT TIME ZONE 'UTC+8'", "max(created_at) AT TIME ZONE 'Etc/GMT+8'"),
+    (count("city::varchar(3) = 'Gie'"), count("left(city, 3) = 'Gie'")),
+    ("max(country)", "rpad(max(country), 3, ' ')"),
+    (count("upper(city) = 'GIEẞEN'"), None),
+    ("max(substring(path FROM '1'))", "max(regexp_extract(path, '1'))"),
+    (count("(qty, id) > (5, 9)"), count("qty > 5 OR qty = 5 AND id > 9")),
 )
 
 
-@pytest.mark.parametrize(("warning", "expression", "remedy"), DIFFERENCES, ids=range(len(DIFFERENCES)))
-def test_a_difference_has_its_warning_and_a_remedy(site, warning, expression, remedy):
-    expected = site.twin(f"SELECT {expression} FROM events")
-    rows, warnings = run(site, f"SELECT {expression} FROM events")
+@pytest.mark.parametrize(("expression", "remedy"), DIFFERENCES, ids=range(len(DIFFERENCES)))
+def test_a_difference_has_a_warning_and_auto_removes_it(site, expression, remedy):
+    statement = f"SELECT {expression} FROM events"
+    expected = site.twin(statement)
+    rows, warnings = run(site, statement)
     assert not is_same_value(rows, expected)
-    assert [text.partition(" `--engine postgres`")[0] for text in warnings] == [warning]
+    assert any("--engine " in warning for warning in warnings)
+    rows, warnings = run(site, statement, QueryEngine.AUTO)
+    assert (is_same_value(rows, expected), warnings) == (True, []), (rows, expected)
     if remedy:
-        rows, warnings = run(site, f"SELECT {remedy} FROM events")
-        assert (is_same_value(rows, expected), warnings) == (True, []), (rows, expected)
+        assert is_same_value(run(site, f"SELECT {remedy} FROM events")[0], expected)
 
 
 def test_division_by_zero_has_a_warning(site):
     for expression in ("latency / qty", "id % qty", count("latency / qty > 1")):
         (warning,) = run(site, f"SELECT {expression} FROM events")[1]
-        assert dialect.ZERO_DIVISOR in warning
+        assert "is not known to give PostgreSQL's result" in warning
 
 
-SAME = (
+UNLISTED = (
     "SELECT min(country), max(country)::text FROM events",
     "SELECT upper(path), lower(city), latency / id, round(amount / 3, 1) FROM events WHERE id = 5",
+    "SELECT max(kind) FROM events",
+)
+SAME = (
     "SELECT count(*), (SELECT count(*) FROM public.events) FROM events WHERE id = 5",
-    "SELECT public.users.plan, max(e.kind) FROM public.users, public.events e WHERE users.id = user_id GROUP BY 1",
-    "WITH events AS (SELECT * FROM public.events WHERE id < 9) SELECT max(kind), count(*) FROM events WHERE id > 2",
-    "WITH events AS (SELECT 1 AS kind), users AS (SELECT 1) SELECT max(kind), count(*) FROM public.events, users",
+    "SELECT public.users.plan, max(e.qty) FROM public.users, public.events e WHERE users.id = user_id GROUP BY 1",
+    "WITH events AS (SELECT * FROM public.events WHERE id < 9) SELECT max(qty), count(*) FROM events WHERE id > 2",
+    "WITH events AS (SELECT 1 AS qty), users AS (SELECT 1) SELECT max(qty), count(*) FROM public.events, users",
     "WITH users AS (SELECT * FROM users WHERE id < 9) SELECT count(*) FROM users",
     "SELECT user_id, count(*) FROM public.events WHERE user_id = 7 GROUP BY events.user_id",
     "SELECT count(*), count(plan) FROM events LEFT JOIN users USING (id) WHERE id > 400",
@@ -136,11 +153,11 @@ SAME = (
 )
 
 
-@pytest.mark.parametrize("statement", SAME, ids=range(len(SAME)))
-def test_an_ordinary_statement_has_the_same_answer_and_no_warning(site, statement):
+@pytest.mark.parametrize("statement", [*UNLISTED, *SAME], ids=range(len(UNLISTED) + len(SAME)))
+def test_an_ordinary_statement_has_the_same_answer_and_a_warning_only_if_it_is_unlisted(site, statement):
     rows, warnings = run(site, statement)
     assert is_same_value(sorted(rows), sorted(site.twin(statement)))
-    assert warnings == []
+    assert len(warnings) == (statement in UNLISTED)
 
 
 @pytest.mark.parametrize("name", ["temp.events", "temp.main.events", "query_table('events')"])

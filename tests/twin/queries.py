@@ -64,6 +64,17 @@ def compare_postgres_engine(pair, reader, begin, end, random):
     require_same(f"{reader} differs", sorted(rows), sorted(expected), detail=rest)
 
 
+def compare_auto_engine(pair, reader, begin, end, random):
+    """Compare groups of any ordered column, in PostgreSQL's default order of NULLs and text."""
+    column = _choose_column(pair, random)
+    value = quoted(column)
+    results = {"count(*)": "bigint", f"count({value})": "bigint", "count(DISTINCT symbol) / 2": "bigint"}
+    rest = f"WHERE {_choose_condition(pair, begin, end, random)} GROUP BY {value} ORDER BY {value} DESC"
+    statement = f"SELECT {', '.join(results)} FROM {pair.name} {rest}"
+    ours = _parse(pair, results, pair.command("query", statement, "--engine", "auto")["rows"])
+    require_same(f"{reader} differs", ours, _select(pair, results, rest, quote=str), detail=statement)
+
+
 def compare_order(pair, reader, begin, end, random):
     """Compare the keys of the rows that pass a comparison, in the order of a column."""
     tested, ordered = (_choose_column(pair, random) for _ in range(2))

@@ -103,6 +103,7 @@ READERS = {
     "quote key": Reader(compare_quote, (3, 0.5)),
     "ohlcv key": Reader(compare_bars, (1.5, 0.5)),
     "query postgres": Reader(queries.compare_postgres_engine, (0.4, 0.8)),
+    "query auto": Reader(queries.compare_auto_engine, (0.4, 0.8)),
 } | queries.READERS
 
 

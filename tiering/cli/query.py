@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from dataclasses import replace
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,12 +13,13 @@ import typer
 from tiering.cli import output, project
 from tiering.cli.common import Json, parse_time_option
 from tiering.context import open_current_stores
+from tiering.model.defaults import QueryEngine
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from tiering.query import ExportFormat, ResultSpool
+    from tiering.query import Answer, ExportFormat, ResultSpool
     from tiering.stores.opening import Stores
 
 STDOUT = Path("-")
@@ -28,20 +28,14 @@ OUT_HELP = (
     "followed by .gz), .parquet or .xlsx. Pass `-` to write CSV to stdout."
 )
 ENGINE_HELP = (
-    "Choose the SQL engine. `postgres` gives exactly PostgreSQL's results, but cannot read MongoDB collections."
+    "Choose the SQL engine. `auto` gives PostgreSQL's result, and uses the faster DuckDB where that is known to be the "
+    "same. The default is `auto` if the policy file has `defaults: 0.9`, and otherwise `duckdb`."
 )
 MEMORY_HELP = (
     "Use at most this much memory before spilling to disk. `auto` means a quarter of the machine's or container's "
     "memory."
 )
-TEMP_HELP = "With `--engine postgres`, create at most this many MB of temporary tables in your database."
-
-
-class QueryEngine(StrEnum):
-    """The SQL engines that `tiering query --engine` can use."""
-
-    DUCKDB = "duckdb"
-    POSTGRES = "postgres"
+TEMP_HELP = "If PostgreSQL runs the statement, create at most this many MB of temporary tables in your database."
 
 
 def query(
@@ -63,7 +57,7 @@ def query(
         ),
     ] = False,
     bom: Annotated[bool, typer.Option("--bom", help="Start CSV and TSV with a byte order mark, for Excel.")] = False,
-    engine: Annotated[QueryEngine, typer.Option(help=ENGINE_HELP)] = QueryEngine.DUCKDB,
+    engine: Annotated[QueryEngine | None, typer.Option(help=ENGINE_HELP)] = None,
     temp_mb_max: Annotated[int, typer.Option("--max-temp-mb", min=1, help=TEMP_HELP)] = 1024,
     as_json: Json = False,
 ) -> None:
@@ -75,13 +69,10 @@ def query(
 
     The statement is evaluated in your database's time zone. The times in the result are printed in UTC.
 
-    The default query engine, DuckDB, cannot represent some PostgreSQL values, such as a numeric NaN, infinity or the
-    year 294276. Values that DuckDB cannot represent are returned as NULL, with a warning. To see values such as a
-    numeric NaN as text instead of NULL, select the extra column `_exact`.
-
-    With `--engine postgres`, your PostgreSQL database runs the statement instead of DuckDB, so every PostgreSQL value
-    is returned exactly. With `--engine postgres`, the statement runs in a read-only transaction, with the privileges of
-    the configured role.
+    With `--engine auto`, the result is PostgreSQL's. To see which engine runs a statement and why, put EXPLAIN before
+    it. With `--engine duckdb`, a warning says where the result may differ, and values such as a numeric NaN are NULL.
+    With `--engine postgres`, your database runs the statement in a read-only transaction, and may call any function.
+    Only DuckDB can read MongoDB collections.
 
     In CSV and TSV files, Tiering puts an apostrophe before any text that a spreadsheet would run as a formula. Pass
     --raw if a program or `tiering load` will read the exported CSV or TSV file. See docs/handbook/queries.md.
@@ -89,19 +80,23 @@ def query(
     Examples:
         tiering query "SELECT shop_id, sum(total) FROM orders GROUP BY 1"
         tiering query "SELECT * FROM orders" --out orders.parquet
-        tiering query "SELECT age(min(placed_at)) FROM orders" --engine postgres
+        tiering query "SELECT age(min(placed_at)) FROM orders" --engine auto
     """
     from tiering.query import open_spool
 
     form = _choose_export_format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
     with open_current_stores() as stores, open_spool(stores.scratch_dir) as spool:
-        result, warnings = _run_query(stores, text, engine, memory, temp_mb_max, spool if form else None)
+        engine = engine or stores.policies.defaults.query_engine
+        answer, warnings = _run_query(stores, text, engine, memory, temp_mb_max, spool if form else None)
+        result = answer.rows
         words = set(re.findall(r"[\w$]+", text.lower()))
         for names, warning in project.describe_removed_datasets(stores):
             if any(name.lower() in words for name in names):
                 warnings.append(warning)
-        extra = {"warnings": warnings} if warnings else {}
+        extra: dict[str, Any] = {"engine": answer.engine, "engine_reason": answer.reason}
+        if warnings:
+            extra["warnings"] = warnings
         if out_file and form:
             _export_result(result, out_file, form, as_json, extra)
         else:
@@ -112,13 +107,12 @@ def query(
 
 def _run_query(
     stores: Stores, text: str, engine: QueryEngine, memory: str, temp_mb_max: int, spool: ResultSpool | None
-) -> tuple[pa.Table | ResultSpool, list[str]]:
+) -> tuple[Answer, list[str]]:
     """Run a SQL query with the chosen engine, and return its result and its warnings.
 
-    If `spool` is given, DuckDB writes the rows to that temporary file. The PostgreSQL engine always returns them in
-    memory.
+    If `spool` is given, DuckDB writes the rows to that temporary file. PostgreSQL always returns them in memory.
     """
-    from tiering.query import api
+    from tiering.query import QueryOptions, run_query
     from tiering.stores.ledger.sql_settings import read_sql_settings
 
     warnings: list[str] = []
@@ -127,29 +121,10 @@ def _run_query(
         def progress(place: str, count: int) -> None:
             advance(count, place)
 
-        now = parse_time_option(None)
         settings = read_sql_settings(stores.hot, stores.warm)
-        if engine is QueryEngine.POSTGRES:
-            from tiering.query import QueryOptions
-            from tiering.query.postgres import api as postgres
-
-            options = QueryOptions(now, warnings.append, progress, memory, temp_mb_max, settings)
-            result = postgres.query(stores, text, options)
-        else:
-            table = api.query(
-                stores,
-                text,
-                now=now,
-                memory_limit=memory,
-                progress=progress,
-                may_use_replica=True,
-                warn=warnings.append,
-                is_ad_hoc=True,
-                spool=spool,
-                settings=settings,
-            )
-            result = spool or table
-    return result, list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings
+        options = QueryOptions(parse_time_option(None), warnings.append, progress, memory, temp_mb_max, settings)
+        answer = run_query(stores, text, engine, options, spool)
+    return answer, list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings
 
 
 def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, ClassVar
 
 import pyarrow as pa
@@ -28,7 +28,7 @@ from tiering.model.table_time import time_axis, time_literal
 from tiering.model.text import plural
 from tiering.model.time_settings import TIERING_SQL, TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
-from tiering.query import QueryOptions, quote_identifier
+from tiering.query import QueryOptions, describe_unlisted, quote_identifier
 from tiering.query.api import query
 from tiering.query.plan import BadQuery, InexactTimes
 from tiering.query.postgres.api import CHUNK_TABLE, list_tiered_tables, query_by_chunks
@@ -260,6 +260,8 @@ class DocumentCondition(RowCondition):
             hint = "Write a comparison, such as symbol = 'AAPL'."
             raise BadQuery("delete from", self.dataset.name, f"the condition is of type {kind}, not BOOLEAN", hint)
         self._require_exact(table.column(3))
+        if self._unlisted_warning:
+            self._warn(self._unlisted_warning)
         if rows_max is not None and table.num_rows > rows_max:
             raise too_many_rows_error(self.operation, self.dataset, rows_max)
         return (
@@ -267,6 +269,10 @@ class DocumentCondition(RowCondition):
             for batch in table.to_batches(10_000)
             for at, id_text in zip(batch[1].to_pylist(), batch[2].to_pylist(), strict=True)
         )
+
+    @cached_property
+    def _unlisted_warning(self) -> str:
+        return describe_unlisted(self.stores, f"SELECT 1 FROM {self._from_clause(None)}", self.settings)
 
     def _require_no_collation(self) -> None:
         """Raise BadQuery if the condition uses a text field without COLLATE, but the collection has a collation.

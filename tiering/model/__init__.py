@@ -497,7 +497,7 @@ class Policies:
     budget: SpaceBudget = SpaceBudget()
     run_budget_bytes: int | None = None
     long_term_window: timedelta = timedelta()
-    defaults: Defaults = Defaults()
+    defaults: Defaults = field(default_factory=Defaults)
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""

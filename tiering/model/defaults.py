@@ -13,6 +13,14 @@ class AgeFrom(StrEnum):
     NEWEST_ROW = "newest_row"
 
 
+class QueryEngine(StrEnum):
+    """The SQL engines of `tiering query`. AUTO chooses one of the others for each statement."""
+
+    AUTO = "auto"
+    DUCKDB = "duckdb"
+    POSTGRES = "postgres"
+
+
 @dataclass(frozen=True, slots=True)
 class Defaults:
     """The top-level settings of a policy. The values here apply to a policy file without the key `defaults`.
@@ -22,3 +30,4 @@ class Defaults:
     """
 
     age_from: AgeFrom | None = None
+    query_engine: QueryEngine = QueryEngine.DUCKDB

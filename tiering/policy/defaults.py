@@ -10,13 +10,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from tiering.model.defaults import AgeFrom, Defaults
+from tiering.model.defaults import AgeFrom, Defaults, QueryEngine
 from tiering.policy.reader import PolicyKey
 
 KEY = "defaults"
 AGE_FROM = "age_from"
 
-RELEASES = {"0.9": Defaults(age_from=AgeFrom.CALENDAR)}
+RELEASES = {"0.9": Defaults(age_from=AgeFrom.CALENDAR, query_engine=QueryEngine.AUTO)}
 """The defaults that each value of the key selects, oldest first. A released entry never changes."""
 
 LATEST = list(RELEASES)[-1]
@@ -27,7 +27,11 @@ def read_age_from(value: object, at: PolicyKey) -> AgeFrom:
     return AgeFrom(at.read_choice(value, [*AgeFrom], "value"))
 
 
-_READERS: dict[str, Callable[[object, PolicyKey], Any]] = {AGE_FROM: read_age_from}
+def _read_query_engine(value: object, at: PolicyKey) -> QueryEngine:
+    return QueryEngine(at.read_choice(value, [*QueryEngine], "engine"))
+
+
+_READERS: dict[str, Callable[[object, PolicyKey], Any]] = {AGE_FROM: read_age_from, "query_engine": _read_query_engine}
 """The top-level keys that override one default each. They are named after the fields of `Defaults`."""
 
 KEYS = (KEY, *_READERS)

@@ -1,3 +1,6 @@
+from .auto.api import Answer as Answer
+from .auto.api import describe_unlisted as describe_unlisted
+from .auto.api import run_query as run_query
 from .damage import explain_failure as explain_failure
 from .engine import KINDS_WITH_SPECIALS as KINDS_WITH_SPECIALS
 from .engine import BoundFilter as BoundFilter

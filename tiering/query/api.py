@@ -74,6 +74,7 @@ def query(
     is_piecewise: bool = False,
     settings: SqlSettings | None = None,
     needs_exact_times: bool = False,
+    translation_macros: str = "",
 ) -> pa.Table:
     """Run or EXPLAIN one SELECT over all storage tiers, and return the result as an Arrow table.
 
@@ -93,12 +94,14 @@ def query(
         timeout: How long the query may run.
         is_dry: Whether to only validate the statement, by running it on no rows.
         is_ad_hoc: Whether a user who has the database's credentials wrote the statement. Such a statement may read
-            untiered tables, and gets warnings about DuckDB's SQL dialect.
+            untiered tables, and gets warnings if DuckDB sorts its rows differently.
         spool: If given, the rows are written to this temporary file instead of the returned table.
         is_piecewise: Whether to read in many short snapshots instead of one. A row that is updated or moved meanwhile
             may then be missed or seen twice. Outdated versions of rows are not removed either, which saves memory.
         settings: The time zone and date style for the statement. The default time zone is UTC.
         needs_exact_times: Whether to raise InexactTimes, instead of warning, if DuckDB cannot apply `settings`.
+        translation_macros: If the engine `auto` has written the statement, the SQL that defines its macros. A value
+            that DuckDB cannot hold then raises InexactValues instead of a warning.
 
     Raises:
         BadQuery: The SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or uses a
@@ -119,6 +122,8 @@ def query(
         parse_select(engine, statement) as select,
     ):
         require_data_only(select)
+        if translation_macros:
+            engine.execute(translation_macros)
         sources = resolve_sources(stores, select, warn, allows_untiered=is_ad_hoc)
         collections = resolve_collections(stores, select, sources)
         column_names = {}
@@ -140,12 +145,19 @@ def query(
                 scan = replace(scan, is_piecewise=True, summary=None, newest=None)
             planned_scans.append(scan)
             scans.append(scan.without_rows() if needs_no_rows else scan)
-        time_differences = find_time_differences(select, scans, settings, time_zone) if settings else []
+        time_differences = find_time_differences(stores, select, scans, settings, time_zone) if settings else []
         if needs_exact_times:
             time_differences = [replace(d, is_refused=not d.is_in_both_engines) for d in time_differences]
         prepared = prepare_statement(
-            engine, stores, statement, select, scans, checks_dialect=is_ad_hoc, time_differences=time_differences
+            engine,
+            stores,
+            statement,
+            select,
+            scans,
+            checks_order=is_ad_hoc and not translation_macros,
+            time_differences=time_differences,
         )
+        prepared = replace(prepared, needs_exact_values=bool(translation_macros))
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
         warn_of_stopped_work(stores, [] if needs_no_rows else [scan.dataset for scan in scans], warn)

@@ -8,22 +8,25 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-import numpy as np
-import pyarrow as pa
-
 from tiering.model import Kind
-from tiering.model.time_settings import SqlSettings
+from tiering.model.time_settings import SqlSettings, TimeSettings
 from tiering.query.engine import DatasetScan
-from tiering.query.export.spool import ResultSpool
 from tiering.query.kinds import TableScan
 from tiering.query.plan.dialect import DialectDifference
 from tiering.query.plan.ordering import Collation, find_order_differences
 from tiering.query.plan.syntax import Node
-from tiering.query.plan.times import UNKNOWN_ZONE, find_style_differences, find_zone_differences, may_depend_on_zone
+from tiering.query.plan.times import (
+    OTHER_ZONE_RULES,
+    UNKNOWN_ZONE,
+    find_style_differences,
+    find_zone_differences,
+    may_depend_on_zone,
+)
 from tiering.query.plan.traits import StatementValues
-from tiering.query.stores import catalog
+from tiering.query.stores import catalog, zones
 from tiering.query.views import DatasetView
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.time_settings import use_times
 
 COMPARED_TEXTS_MAX = 10_000
 """The maximum number of distinct strings sent to PostgreSQL to test whether it sorts them as DuckDB does.
@@ -33,7 +36,7 @@ With more strings, the query warns about the sort order without testing.
 
 
 def find_time_differences(
-    select: Node, scans: Sequence[DatasetScan], settings: SqlSettings, time_zone: str
+    stores: Stores, select: Node, scans: Sequence[DatasetScan], settings: SqlSettings, time_zone: str
 ) -> list[DialectDifference]:
     """List the ways in which time zone or date style could make DuckDB's result differ from PostgreSQL's.
 
@@ -48,7 +51,14 @@ def find_time_differences(
             differences.append(DialectDifference(UNKNOWN_ZONE.format(settings.used.time_zone)))
         else:
             differences.append(DialectDifference(settings.warning, is_in_both_engines=True))
+    if time_zone != "UTC" and may_depend_on_zone(select, values) and not _has_same_offsets(stores, settings.used):
+        differences.append(DialectDifference(OTHER_ZONE_RULES.format(time_zone)))
     return differences
+
+
+def _has_same_offsets(stores: Stores, times: TimeSettings) -> bool:
+    with stores.hot.transaction("compare", "the time zone", read_only=True) as connection, use_times(connection, times):
+        return zones.has_same_offsets(connection, times.time_zone, None)
 
 
 def find_sort_differences(
@@ -72,10 +82,8 @@ def find_sort_differences(
     return list(find_order_differences(select, values, dict(collations)))
 
 
-def affects_data(
-    stores: Stores, difference: DialectDifference, views: Sequence[DatasetView], result: pa.Table | ResultSpool
-) -> bool:
-    """Return whether a difference between DuckDB and PostgreSQL could matter for the fetched rows or the result."""
+def affects_data(stores: Stores, difference: DialectDifference, views: Sequence[DatasetView]) -> bool:
+    """Return whether a difference between DuckDB and PostgreSQL could matter for the fetched rows."""
     if difference.characters:
         return any(view.has_text(difference.characters, difference.columns) for view in views)
     if difference.needs_null:
@@ -87,14 +95,6 @@ def affects_data(
         return len(texts) > COMPARED_TEXTS_MAX or not catalog.sorts_by_code_point(
             stores.hot, difference.collation, texts
         )
-    if difference.padded_output:
-        index, length = difference.padded_output
-        outputs = (text for batch in result.to_batches() for text in batch[index].drop_null().unique().to_pylist())
-        return any(len(str(text)) < length for text in outputs)
-    if difference.needs_infinity:
-        columns = (column for batch in result.to_batches() for column in batch.columns)
-        floats = (column for column in columns if pa.types.is_floating(column.type))
-        return any(not np.isfinite(column.drop_null().to_numpy()).all() for column in floats)
     return True
 
 

@@ -59,14 +59,15 @@ def describe_plan(stores: Stores, scans: Sequence[DatasetScan], profile: pa.Tabl
 
     `profile` is DuckDB's JSON profile of the statement for EXPLAIN ANALYZE, and None for plain EXPLAIN.
     """
-    lines = [line for scan in scans for line in _describe_scan(stores, scan)]
+    lines = [line for scan in scans for line in describe_scan(stores, scan)]
     lines.append("Run in DuckDB")
     if profile is not None:
         lines += _describe_operators(json.loads(profile.column(1)[0].as_py()), 1)
     return pa.table({"QUERY PLAN": lines})
 
 
-def _describe_scan(stores: Stores, scan: DatasetScan) -> Iterator[str]:
+def describe_scan(stores: Stores, scan: DatasetScan) -> Iterator[str]:
+    """Yield the lines of EXPLAIN that say which rows are fetched from a dataset."""
     yield f"Fetch {scan.dataset.name}: {', '.join(column.name for column in scan.visible_columns)}"
     for bound in scan.pushed_bounds:
         yield f"  Pushed down: {bound.column} {bound.operator} {' or '.join(map(str, bound.values))}"

@@ -32,6 +32,12 @@ _RECURSION_LOCK = threading.RLock()
 _PARSER_DEPTH_ERRORS = ("Max expression depth", "memory exhausted")
 
 
+def require_short(text: str) -> None:
+    """Raise BadQuery if a statement has too many characters."""
+    if len(text) > CHARACTERS_MAX:
+        raise _too_long_error(len(text), CHARACTERS_MAX, "characters")
+
+
 @contextmanager
 def parse_select(engine: duck.Connection, text: str) -> Iterator[Node]:
     """Parse a SELECT and yield its syntax tree.
@@ -41,8 +47,7 @@ def parse_select(engine: duck.Connection, text: str) -> Iterator[Node]:
     Raises:
         BadQuery: the text is not one SELECT, or is too long or too deep.
     """
-    if len(text) > CHARACTERS_MAX:
-        raise _too_long_error(len(text), CHARACTERS_MAX, "characters")
+    require_short(text)
     tokens = duck.list_token_starts(text) if len(text) > TOKENS_MAX or text.count("(") > DEPTH_MAX else []
     if len(tokens) > TOKENS_MAX:
         raise _too_long_error(len(tokens), TOKENS_MAX, "tokens (words, values and commas)")

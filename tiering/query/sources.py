@@ -114,9 +114,7 @@ def _find_in_postgres(stores: Stores, reference: Node, allows_untiered: bool) ->
         return None
     if len(relations) > 1:
         cause = f"{' and '.join(relation.name for relation in relations)} differ only in letter case"
-        raise BadQuery(
-            "query", "SQL", cause, "The default engine, DuckDB, cannot tell such names apart. Use `--engine postgres`."
-        )
+        raise BadQuery("query", "SQL", cause, "DuckDB cannot tell such names apart. Use `--engine postgres`.")
     relation = relations[0]
     tiered_tables = {table for table, dataset in datasets.items() if dataset.is_tiered}
     if relation.name in tiered_tables:

@@ -20,13 +20,7 @@ from tiering.query.export.spool import ResultSpool
 from tiering.query.export.values import NUMBER_AS_TEXT
 from tiering.query.kinds import TableScan
 from tiering.query.macros import Macros, respell_constants
-from tiering.query.plan.dialect import (
-    NUMERIC_CAST,
-    DialectDifference,
-    find_differences,
-    find_padded_outputs,
-    has_misread_json_operator,
-)
+from tiering.query.plan.dialect import NUMERIC_CAST, DialectDifference, has_misread_json_operator
 from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_numeric
 from tiering.query.plan.operands import Macro, MacroPurpose, OperandRewriter
 from tiering.query.plan.rewrite import StatementRewriter
@@ -68,6 +62,10 @@ _HINTS = (
 )
 
 
+class InexactValues(BadQuery):
+    """The statement has met a value that DuckDB cannot hold, such as a numeric NaN."""
+
+
 @dataclass(frozen=True, slots=True)
 class PreparedStatement:
     """A SELECT that has been rewritten for DuckDB, with the macros that it needs and its possible warnings.
@@ -75,6 +73,7 @@ class PreparedStatement:
     Attributes:
         outputs: The result's columns. This is empty if no input column needs a conversion from text.
         has_only_tables: Whether the statement reads no MongoDB collections, so that PostgreSQL could run it too.
+        needs_exact_values: Whether to fail, instead of warning, if DuckDB has read a value as NULL.
     """
 
     text: str
@@ -84,11 +83,11 @@ class PreparedStatement:
     differences: Sequence[DialectDifference]
     has_only_tables: bool
     has_misread_json_operator: bool
+    needs_exact_values: bool = False
 
     def explained(self, prefix: str) -> PreparedStatement:
         """Return a copy with the EXPLAIN `prefix` prepended, and without the description of the result's columns."""
-        differences = [difference for difference in self.differences if not difference.padded_output]
-        return replace(self, text=prefix + self.text, outputs=(), differences=differences)
+        return replace(self, text=prefix + self.text, outputs=())
 
     def with_other_engine(self, advice: str) -> str:
         """Append the suggestion of `--engine postgres` to a warning or hint, if PostgreSQL could run the statement."""
@@ -102,7 +101,7 @@ def prepare_statement(
     select: Node,
     scans: Sequence[DatasetScan],
     *,
-    checks_dialect: bool,
+    checks_order: bool,
     time_differences: Sequence[DialectDifference],
 ) -> PreparedStatement:
     """Prepare a statement for DuckDB, and collect its possible differences from PostgreSQL.
@@ -128,10 +127,8 @@ def prepare_statement(
         new_select = rewrite_over_summaries(engine, select, scans[0], scans[0].summary)
     if names := ", ".join(sorted(rewriter.unconverted)):
         warnings.append(f"SUMMARIZE and COLUMNS(…) compare {names} as text. Name a column to compare its values.")
-    columns = [column for scan in scans for column in scan.visible_columns]
     differences = [*time_differences]
-    if checks_dialect:
-        differences += [*find_differences(select, text, columns), *find_padded_outputs(outputs, columns)]
+    if checks_order:
         differences += find_sort_differences(stores, select, scans, _list_text_domains(scans, datasets))
     if any(is_plain_numeric(node, text) for node in walk_tree(new_select)):
         differences.append(DialectDifference(NUMERIC_CAST))
@@ -182,18 +179,20 @@ def run_statement(
         views = {need.dataset: DatasetView(engine, scan, need) for scan, need in scans}
         warnings = [*prepared.warnings, *Macros(engine, stores.hot, views).define(prepared.macros)]
         result = _execute_with_widening(partial(_execute, engine, prepared.text, spool), list(views.values()))
-        warnings += [warning for view in views.values() for warning in view.missing_values()]
+        missing_values = [warning for view in views.values() for warning in view.missing_values()]
+        if missing_values and prepared.needs_exact_values:
+            raise InexactValues("query", "SQL", missing_values[0])
+        warnings += missing_values
         for difference in prepared.differences:
             warning = difference.warning
             if not difference.is_in_both_engines:
                 warning = prepared.with_other_engine(warning)
-            if warning not in warnings and affects_data(stores, difference, list(views.values()), spool or result):
+            if warning not in warnings and affects_data(stores, difference, list(views.values())):
                 if difference.is_refused:
                     raise InexactTimes(
                         "query",
                         "SQL",
-                        "the default engine (DuckDB) cannot read the dates or times in this statement as "
-                        "PostgreSQL would",
+                        "DuckDB cannot read the dates or times in this statement as PostgreSQL would",
                         difference.warning,
                     )
                 warnings.append(warning)

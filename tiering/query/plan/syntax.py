@@ -37,6 +37,11 @@ _TRUNCATED_DAYS = {"minute": 1, "hour": 1, "day": 1, "week": 7, "month": 31, "qu
 _TABLE_READERS = ("query_table", "histogram", "histogram_values")
 """The table functions that take a table's name."""
 
+ZONE_YEARS = (1970, 2038)
+"""The engines' time zones are compared from the first of these years until the second."""
+ZONE_GUARD = "tiering_in_zone_years"
+"""A DuckDB macro that returns a time unchanged, and fails if it is outside ZONE_YEARS."""
+
 VIEW_CATALOG = "temp"
 VIEW_SCHEMA = "main"
 """The DuckDB schema that contains the views of the fetched rows."""
@@ -327,7 +332,10 @@ def _unwrap_date(node: Node) -> tuple[Node, int, int]:
             time, days_before, days_after = _unwrap_date(children[1])
             return time, days_before, max(days_after, 1) + _TRUNCATED_DAYS[text] - 1
         if node.get("function_name") == "timezone" and children[0]["value"]["type"]["id"] == "VARCHAR":
-            return children[1], 1, 2  # AT TIME ZONE shifts a time by less than a day
+            time, days_before, days_after = _unwrap_date(children[1])
+            return time, days_before + 1, max(days_after, 1) + 1  # AT TIME ZONE shifts a time by less than a day
+    if node.get("function_name") == ZONE_GUARD:
+        return _unwrap_date(children[0])
     return node, 0, 0
 
 

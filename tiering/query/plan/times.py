@@ -37,6 +37,10 @@ UNKNOWN_ZONE = (
     "DuckDB does not know the database's time zone, {}, so it uses UTC. "
     "Give the database a time zone that has a name, such as Asia/Shanghai."
 )
+OTHER_ZONE_RULES = (
+    "DuckDB and PostgreSQL give the time zone {} different offsets at some times. "
+    "Write each time with its offset, as in '2024-03-01 00:00:00-08', and do not convert times to dates."
+)
 SUBTRACTION = (
     "DuckDB subtracts two times as the clock in {} shows them, so the result is wrong if the clocks were changed "
     "between them. `epoch(a) - epoch(b)` gives the seconds that have passed."

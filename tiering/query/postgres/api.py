@@ -7,6 +7,7 @@ live_views.py runs the statement on the views.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -17,11 +18,12 @@ import pyarrow as pa
 from tiering.lifecycle import warn_of_stopped_work
 from tiering.model import Dataset
 from tiering.policy.kinds import row_datasets
+from tiering.query.explain import ExplainMode, describe_scan
 from tiering.query.fetching import retry_after_moves
 from tiering.query.kinds import TableScan, scan_class_of
 from tiering.query.postgres.binding import BoundStatement, bind_statement, define_tables
 from tiering.query.postgres.live_views import query_live_views
-from tiering.query.postgres.loading import QueryOptions, RowSource, load_tables, open_source
+from tiering.query.postgres.loading import QueryOptions, RowSource, load_tables, open_source, plan_scan
 from tiering.query.postgres.results import convert_result
 from tiering.query.postgres.stores.session import QuerySession, open_session
 from tiering.query.tables import open_snapshot
@@ -46,12 +48,26 @@ def query(stores: Stores, statement: str, options: QueryOptions) -> pa.Table:
     def attempt() -> pa.Table:
         if (result := query_live_views(stores, list_tiered_tables(stores), statement, options)) is not None:
             return result
-        with _open_statement(stores, statement, {}, options) as (session, bound, sources):
+        with _open_statement(stores, statement, options.aliases, options) as (session, bound, sources):
             warn_of_stopped_work(stores, [need.table.dataset for need in bound.needs], options.warn)
             load_tables(list(sources.values()), options.temp_mb_max)
             return convert_result(session.run(bound.columns), [column.type_oid for column in bound.columns])
 
     return retry_after_moves("SQL", attempt)
+
+
+def explain(stores: Stores, statement: str, options: QueryOptions, mode: ExplainMode) -> pa.Table:
+    """Describe which rows a SELECT would load, like EXPLAIN of the other engine. With ANALYZE, also run it."""
+    with open_session(stores.hot, list_tiered_tables(stores), options.settings.used) as session:
+        tables = define_tables(stores, session, statement, options.aliases, options.warn)
+        needs = bind_statement(session, statement, tables, options.settings).needs
+    lines = [line for need in needs for line in describe_scan(stores, plan_scan(stores, need, options))]
+    lines.append("Run in PostgreSQL")
+    if mode is ExplainMode.ANALYZE:
+        began = time.perf_counter()
+        row_count = query(stores, statement, options).num_rows
+        lines.append(f"  Result (rows={row_count} time={(time.perf_counter() - began) * 1000:.1f} ms)")
+    return pa.table({"QUERY PLAN": lines})
 
 
 def query_by_chunks(

@@ -51,9 +51,9 @@ def define_tables(
     by_name = {}
     for dataset in session.datasets:
         name = dataset.hot_table.partition(".")[2]
-        if _has_word(statement, name) and resolve_table(session.connection, name) == dataset.hot_table:
+        if has_word(statement, name) and resolve_table(session.connection, name) == dataset.hot_table:
             by_name[name] = dataset
-    for dataset in (dataset for dataset in session.datasets if _has_word(statement, dataset.name)):
+    for dataset in (dataset for dataset in session.datasets if has_word(statement, dataset.name)):
         by_name[dataset.name] = dataset
         if (other := resolve_table(session.connection, dataset.name)) not in (None, dataset.hot_table):
             warn(f"{dataset.name} means the dataset with the table {dataset.hot_table}, not the table {other}.")
@@ -63,7 +63,7 @@ def define_tables(
         if not columns and is_dropped(stores, dataset):
             columns = _describe_dropped_table(stores, session, dataset)
         for inherited, source in dataset.inherited.items():
-            if _has_word(statement, inherited):
+            if has_word(statement, inherited):
                 root_columns = describe_columns(session.connection, column_template(session.connection, dataset.root))
                 columns += [replace(column, name=inherited) for column in root_columns if column.name == source]
         if columns:
@@ -79,8 +79,21 @@ def _describe_dropped_table(stores: Stores, session: QuerySession, dataset: Data
     return [by_name.get(name, TempColumn(name, "text", "", is_bytewise=False)) for name in names]
 
 
-def _has_word(statement: str, word: str) -> bool:
+def has_word(statement: str, word: str) -> bool:
+    """Return whether a statement contains a word, in any case."""
     return re.search(rf"(?<!\w){re.escape(word)}(?!\w)", statement, re.IGNORECASE) is not None
+
+
+def bind_columns(session: QuerySession, statement: str, tables: Sequence[TempTable]) -> list[ResultColumn]:
+    """Create the empty temporary tables, bind a statement to them, and return its columns. Raises BadQuery."""
+    for table in tables:
+        table.create()
+    try:
+        return session.bind(statement)
+    except NeedsPrimaryKey:  # only then, because a key slows the load, and may have been used again
+        for table in tables:
+            table.copy_primary_key()
+        return session.bind(statement)
 
 
 def bind_statement(
@@ -90,14 +103,7 @@ def bind_statement(
 
     QueryOptions explains `settings` and `user_select`. Raises BadQuery.
     """
-    for table in tables:
-        table.create()
-    try:
-        columns = session.bind(statement)
-    except NeedsPrimaryKey:  # only then, because a key slows the load, and may have been used again
-        for table in tables:
-            table.copy_primary_key()
-        columns = session.bind(statement)
+    columns = bind_columns(session, statement, tables)
     warnings = [settings.warning] if session.may_differ_in_psql(user_select or statement, settings) else []
     renamed = {table.name: table.rename(f"tiering rows {number}") for number, table in enumerate(tables)}
     narrowed = {name: _keep_used_columns(session, table) for name, table in renamed.items()}

@@ -37,7 +37,7 @@ def query_live_views(
     if not any(dataset.cold_rows is ColdRows.READ for dataset in datasets):
         return None
     with open_session(stores.hot, datasets, options.settings.used) as session:
-        tables = define_tables(stores, session, statement, {}, options.warn)
+        tables = define_tables(stores, session, statement, options.aliases, options.warn)
         with session.savepoint():
             bound = bind_statement(session, statement, tables, options.settings)
             needs = bound.needs

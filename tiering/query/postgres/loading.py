@@ -5,9 +5,9 @@ The rows come from the DuckDB engine's scans, which supply each row once, with i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 
 import pyarrow as pa
@@ -15,6 +15,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle.integrity import require_reconciled_read
 from tiering.lifecycle.schema import read_layout
+from tiering.model import Dataset
 from tiering.model.time_settings import TIERING_SQL, SqlSettings
 from tiering.query import tables
 from tiering.query.api import MEMORY_LIMIT, open_stored_view
@@ -40,6 +41,7 @@ class QueryOptions:
         temp_mb_max: The maximum total size of the temporary tables, in MB.
         user_select: If Tiering has embedded a user's SQL in a larger statement, a SELECT with only the user's part. It
             is used to decide whether to warn that `settings` differ from the database's settings.
+        aliases: Further names under which the statement reads datasets.
     """
 
     now: datetime | None
@@ -49,6 +51,7 @@ class QueryOptions:
     temp_mb_max: int = TEMP_MB_MAX
     settings: SqlSettings = TIERING_SQL
     user_select: str = ""
+    aliases: Mapping[str, Dataset] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +134,7 @@ def load_tables(sources: Sequence[RowSource], temp_mb_max: int) -> None:
             cause = f"the rows to load need more than {temp_mb_max:,} MB of temporary tables"
             hint = (
                 f"Limit {dataset.time_column} to a shorter range, or use fewer columns. In `tiering query`, you "
-                "can also raise --max-temp-mb, or use the default engine, which has no such limit."
+                "can also raise --max-temp-mb, or use `--engine duckdb`, which has no such limit."
             )
             raise errors.PermanentError("query", dataset.name, cause, hint)
 

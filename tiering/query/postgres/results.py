@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from tiering.query.export.values import NUMBER_AS_TEXT
+from tiering.query.postgres.stores.session import ResultColumn
 
 _DIGITS_MAX = 38
 _BOOLEAN = 16
@@ -42,6 +43,21 @@ def convert_result(texts: pa.Table, type_oids: Sequence[int]) -> pa.Table:
         fields.append(pa.field(name, converted.type, metadata=metadata))
         columns.append(converted)
     return pa.Table.from_arrays(columns, schema=pa.schema(fields))
+
+
+def conform_result(rows: pa.Table, columns: Sequence[ResultColumn]) -> pa.Table:
+    """Give a result from DuckDB the names and types that it would have had in the PostgreSQL engine."""
+    fields = []
+    arrays = []
+    for array, column in zip(rows.columns, columns, strict=True):
+        converted = pa.table([array], [column.name])
+        if pa.types.is_string(array.type) or pa.types.is_large_string(array.type):
+            converted = convert_result(converted, [column.type_oid])
+        elif pa.types.is_decimal(array.type):
+            converted = pa.table([array.cast(pa.decimal128(_DIGITS_MAX, array.type.scale))], [column.name])
+        fields.append(converted.field(0))
+        arrays.append(converted.column(0))
+    return pa.Table.from_arrays(arrays, schema=pa.schema(fields))
 
 
 def _convert_column(column: pa.ChunkedArray, type_oid: int) -> pa.Array | pa.ChunkedArray:

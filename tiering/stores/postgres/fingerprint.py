@@ -144,6 +144,11 @@ def _is_utf8(connection: Connection) -> bool:
     return bool(connection.get_parameter_status("server_encoding") == "UTF8")
 
 
+# PostgreSQL reserves these names for system columns, so they cannot clash with a column of the user's table.
+_SEED = sql.Identifier("xmin")
+_UNUSED = sql.Identifier("xmax")
+
+
 def _hash_templates(version: int, is_utf8: bool, server_version: int) -> Mapping[Kind, str]:
     hashes = {1: _SQL_1, 2: _SQL_SINCE_18 if server_version >= 180_000 else _SQL}[version]
     return hashes if is_utf8 else hashes | {Kind.TEXT: _RECODED, Kind.EXACT_TEXT: _RECODED}
@@ -158,7 +163,7 @@ def _scan_query(
 ) -> sql.Composed:
     """Build a query that returns the row count, the sum of the rows' key hashes, and the given aggregates.
 
-    The aggregates can refer to each row's key hash as `_seed`.
+    The aggregates can refer to each row's key hash as `_SEED`.
     """
     seeds: sql.Composable = sql.SQL("0")
     for column in _key_columns(columns, key):
@@ -166,10 +171,12 @@ def _scan_query(
         seeds = sql.SQL("COALESCE({}, {})").format(key_hash, seeds) if column.nullable else key_hash
     # The volatile but parallel-safe call, which is never executed, stops the planner from flattening the subquery and
     # recomputing the seed for every column. OFFSET 0 would do that too, but prevents a parallel scan.
-    return sql.SQL("SELECT {} FROM (SELECT {}, {} AS _seed, false AND pg_is_in_recovery() FROM {}) AS rows").format(
-        sql.SQL(", ").join([sql.SQL("count(*), sum(_seed)"), *aggregates]),
+    return sql.SQL("SELECT {} FROM (SELECT {}, {} AS {}, false AND pg_is_in_recovery() AS {} FROM {}) AS rows").format(
+        sql.SQL(", ").join([sql.SQL("count(*), sum({})").format(_SEED), *aggregates]),
         column_list([c.name for c in columns]),
         seeds,
+        _SEED,
+        _UNUSED,
         quote_relation(relation),
     )
 
@@ -309,7 +316,7 @@ def _hash_sql(expression: str, column: Column, seed: sql.Composable) -> sql.Comp
 
 
 def _hash_sum_sql(expression: str, column: Column) -> sql.Composable:
-    return sql.SQL("sum({})").format(_hash_sql(expression, column, sql.SQL("_seed")))
+    return sql.SQL("sum({})").format(_hash_sql(expression, column, _SEED))
 
 
 def _column_print(name: str, count: int, hash_sum: int) -> ColumnPrint:

@@ -165,6 +165,14 @@ class QuerySession:
 
     def run(self, columns: Sequence[ResultColumn], *, reads_live_views: bool = False) -> pa.Table:
         """Run the statement that `bind` saved, and return all values as text, with times in UTC. Raises BadQuery."""
+        return self._fetch(RESULT_VIEW, columns, checks_tables=not reads_live_views)
+
+    def run_select(self, select: str, columns: Sequence[ResultColumn]) -> pa.Table:
+        """Like `run`, for a SELECT of Tiering's own that reads no table."""
+        names = ", ".join(f"c{number}" for number in range(len(columns)))
+        return self._fetch(f"({select}) result ({names})", columns, checks_tables=False)
+
+    def _fetch(self, source: str, columns: Sequence[ResultColumn], *, checks_tables: bool) -> pa.Table:
         schema = pa.schema([(column.name, pa.string()) for column in columns])
         values = [f"c{number}" for number in range(len(columns))]
         if not self.times.prints_like_tiering:
@@ -174,7 +182,7 @@ class QuerySession:
         batches = []
         with self.read_only(), self.connection.cursor() as cursor, ThreadPoolExecutor(1) as thread:
             register_type(new_type(tuple(column.type_oid for column in columns), "TEXT", lambda text, _: text), cursor)
-            cursor.execute(f"DECLARE result NO SCROLL CURSOR FOR SELECT {', '.join(values)} FROM {RESULT_VIEW}")
+            cursor.execute(f"DECLARE result NO SCROLL CURSOR FOR SELECT {', '.join(values)} FROM {source}")
             row_count = 4
             while True:
                 try:  # the driver defers signals while it waits
@@ -186,7 +194,7 @@ class QuerySession:
                     break
                 batches.append(pa.record_batch(list(map(list, zip(*cursor.fetchall(), strict=True))), schema=schema))
                 row_count = min(ROWS_PER_FETCH, 8 * row_count, 1 + row_count * FETCH_BYTES // (1 + batches[-1].nbytes))
-            if not reads_live_views:
+            if checks_tables:
                 self.require_complete()
         return pa.Table.from_batches(batches, schema)
 
@@ -264,14 +272,16 @@ def open_session(
         # The locks of a parallel worker would not be this session's.
         execute(connection, "SET max_parallel_workers_per_gather = 0; SET cursor_tuple_fraction = 1")
         if fetch_value(connection, "SELECT current_setting('transaction_read_only')::boolean"):
-            hint = (
-                "Connect to the primary server. Or use the default engine of `tiering query`, which needs no "
-                "temporary tables."
-            )
+            hint = "Connect to the primary server. Or add `--engine duckdb`, which needs no temporary tables."
             raise errors.StoreUnavailable("query", "SQL", "a read-only session cannot create temporary tables", hint)
         if not times.prints_like_tiering:
             create_fixed_text_function(connection)
         yield QuerySession(connection, datasets, times)
+
+
+def is_misunderstood(error: errors.TieringError) -> bool:
+    """Return whether PostgreSQL has rejected a statement for its syntax, names or types, and not for a value."""
+    return str(getattr(error.__cause__, "pgcode", "")).startswith(("42", "0A", "3F"))
 
 
 def is_cancellation(error: errors.TieringError) -> bool:

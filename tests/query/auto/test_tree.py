@@ -1,0 +1,33 @@
+"""The parse tree is not a public interface of PostgreSQL, so each of its fields and each version is checked."""
+
+from pathlib import Path
+
+import pytest
+from pydantic import SecretStr
+
+from tests.query.auto.sites import open_site
+from tests.query.auto.statements import IN_DUCKDB, IN_POSTGRES, WITH_A_LAST_STEP
+from tests.support.servers.older_postgres import MAJORS, older_postgres
+from tiering.model.defaults import QueryEngine
+from tiering.query.auto.plan import tree
+
+
+def test_every_field_that_counts_as_translated_is_read():
+    """`limitOption` was once listed but never read, so `WITH TIES` lost its ties."""
+    files = [file for file in Path(tree.__file__).parent.glob("*.py") if file.name != "tree.py"]
+    source = "".join(file.read_text() for file in files)
+    fields = tree._TRANSLATED_FIELDS.split()
+    assert [field for field in fields if f'"{field}"' not in source and f"'{field}'" not in source] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("major", MAJORS)
+def test_an_older_server_gets_the_same_engines_and_results(major, fresh_settings, tmp_path):
+    with older_postgres(major) as url:
+        database = SecretStr(url("shop"))
+        with open_site(
+            fresh_settings.model_copy(update={"hot_pg_url": database, "warm_pg_url": database}), tmp_path
+        ) as site:
+            for statement in (*IN_POSTGRES, *IN_DUCKDB, *WITH_A_LAST_STEP):
+                answer = site.assert_as_twin(statement, "Europe/Berlin")
+                assert (answer.engine is QueryEngine.POSTGRES) == (statement in IN_POSTGRES), answer.reason
