@@ -1,7 +1,6 @@
 """MongoDB evaluates a query's conditions and projection, which changes the cost and never the answer."""
 
 import math
-from contextlib import contextmanager
 from datetime import timedelta
 from random import Random
 from uuid import UUID
@@ -10,6 +9,7 @@ import pytest
 from bson import Binary, Decimal128, Int64, ObjectId, encode
 from bson.raw_bson import RawBSONDocument
 
+from tests.query.profiling import profiled
 from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.context import open_current_stores
@@ -107,22 +107,6 @@ def test_the_answer_equals_that_without_pushdown(site, options, padding):
             pushed = query(stores, f"SELECT {columns} FROM posts WHERE {where} ORDER BY 1")
             plain = f"SELECT {columns} FROM posts WHERE coalesce({where}, _raw IS NULL) ORDER BY 1"
             assert pushed.to_pylist() == query(stores, plain).to_pylist(), where
-
-
-@contextmanager
-def profiled(database):
-    """Yield the profiler's sums for the hot collection, which are filled in after the block."""
-    totals = {}
-    database.system.profile.drop()
-    database.create_collection("system.profile", capped=True, size=32 << 20)
-    database.command("profile", 2)
-    try:
-        yield totals
-    finally:
-        database.command("profile", 0)
-    operations = list(database.system.profile.find({"ns": f"{database.name}.posts"}))
-    for name in ("docsExamined", "keysExamined", "responseLength"):
-        totals[name] = sum(operation.get(name, 0) for operation in operations)
 
 
 def fill_posts(site, count):

@@ -28,7 +28,7 @@ from tiering.model.table_time import time_axis, time_literal
 from tiering.model.text import plural
 from tiering.model.time_settings import TIERING_SQL, TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
-from tiering.query import QueryOptions, describe_unlisted, quote_identifier
+from tiering.query import AmbiguousId, QueryOptions, describe_unlisted, quote_identifier
 from tiering.query.api import query
 from tiering.query.plan import BadQuery, InexactTimes
 from tiering.query.postgres.api import CHUNK_TABLE, list_tiered_tables, query_by_chunks
@@ -332,6 +332,8 @@ class DocumentCondition(RowCondition):
             raise BadQuery(
                 "delete from", self.dataset.name, "the condition could select the wrong documents", exc.hint
             ) from exc
+        except AmbiguousId as exc:
+            raise BadQuery("delete from", self.dataset.name, exc.cause, exc.hint) from exc
         except BadQuery as exc:
             cause = exc.cause.partition("LINE ")[0].strip()  # it quotes our statement
             hint = (

@@ -25,6 +25,7 @@ from .key_ranges import may_match as may_match
 from .key_ranges import skip_by_key as skip_by_key
 from .kinds import TableScan as TableScan
 from .lake import choose_files as choose_files
+from .numbers.macros import AmbiguousId as AmbiguousId
 from .postgres.loading import QueryOptions as QueryOptions
 from .reused_keys import find_reused_keys as find_reused_keys
 from .stored import VALUES_AT_ONCE as VALUES_AT_ONCE

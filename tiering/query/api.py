@@ -34,6 +34,7 @@ from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_objects_exist
 from tiering.model.time_settings import SqlSettings
 from tiering.query import memory
+from tiering.query.collections import COLUMNS as ADOPTED_COLUMNS
 from tiering.query.collections import fetch_collections, resolve_collections
 from tiering.query.damage import explain_failure
 from tiering.query.differences import find_time_differences
@@ -154,10 +155,11 @@ def query(
             statement,
             select,
             scans,
+            dict.fromkeys(collections, ADOPTED_COLUMNS),
             checks_order=is_ad_hoc and not translation_macros,
             time_differences=time_differences,
         )
-        prepared = replace(prepared, needs_exact_values=bool(translation_macros))
+        prepared = replace(prepared, needs_exact_values=bool(translation_macros), is_ad_hoc=is_ad_hoc)
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
         warn_of_stopped_work(stores, [] if needs_no_rows else [scan.dataset for scan in scans], warn)

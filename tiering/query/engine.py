@@ -34,6 +34,9 @@ log = logging.getLogger(__name__)
 Progress = Callable[[str, int], None]
 """A callback that receives the source of the rows, such as "hot" or "warm", and the number of rows just fetched."""
 
+INCOMING = "incoming rows"
+"""The name under which DuckDB reads an Arrow batch. It has a space, so that no dataset can have this name."""
+
 _BEFORE_ANY_ROW = datetime(1000, 1, 1, tzinfo=UTC)
 _TYPES: dict[Kind, str] = {
     Kind.BOOL: "BOOLEAN",
@@ -103,8 +106,8 @@ class DatasetScan(ABC):
         bounds: The filters on key columns. All versions of a row have the same key, so these filters are always safe.
         only_for_identity: The columns that are fetched only to recognise outdated versions of a row. They may be NULL
             where that is unnecessary.
-        value_bounds: The filters on other columns. A row that fails them is still needed if it replaces an older
-            version.
+        value_bounds: The filters on other columns, and on the value of a numeric `_id`. A row that fails them is still
+            needed if it replaces an older version.
         summary: The aggregates that PostgreSQL computes instead of sending rows, for rows that have only one version.
         is_piecewise: Whether to read each block range of a table in its own snapshot, and keep outdated versions.
         shows_exact: Whether the statement mentions `_exact`, the JSON column for values that Parquet cannot represent.
@@ -160,6 +163,11 @@ class DatasetScan(ABC):
     def postgres_text_columns(self) -> list[str]:
         """The names of the query's columns that DuckDB receives as text, although they have another type."""
         return []
+
+    @property
+    def rewritten_columns(self) -> list[str]:
+        """The names of the query's columns on which a condition is right only once the statement is rewritten."""
+        return self.postgres_text_columns
 
     @property
     @abstractmethod
@@ -356,9 +364,9 @@ def fill_superseded(
     with duck.map_errors("fill", table):
         engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} (_id VARCHAR, begins TIMESTAMPTZ, ends TIMESTAMPTZ)")
         for keys, begin, end in groups:
-            engine.register("incoming", pa.table({"_id": keys}))
-            engine.execute(f"INSERT INTO {table} SELECT _id, $1, $2 FROM incoming", [begin, end])
-            engine.unregister("incoming")
+            engine.register(INCOMING, pa.table({"_id": keys}))
+            engine.execute(f"INSERT INTO {table} SELECT _id, $1, $2 FROM {quote_identifier(INCOMING)}", [begin, end])
+            engine.unregister(INCOMING)
 
 
 # -- deduplication ----------------------------------------------------------------------------------------------

@@ -31,7 +31,7 @@ from tiering.query.plan.syntax import Node
 from tiering.query.staging import fill_table
 from tiering.query.stores import duck
 from tiering.query.tables import ScannedUnits, StatementSnapshot
-from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
+from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import described_columns
 
@@ -145,6 +145,11 @@ class DocumentScan(DatasetScan):
         cases = " ".join(f"WHEN r.{time} >= TIMESTAMPTZ '{text}' THEN TIMESTAMPTZ '{text}'" for text in texts)
         hidden = f"SELECT _id, edge FROM {table} JOIN {edges} ON edge >= begins AND edge < ends"
         return [f"((r._id, CASE {cases} ELSE TIMESTAMPTZ 'infinity' END) IN ({hidden})) IS NOT TRUE"]
+
+    @property
+    @override
+    def rewritten_columns(self) -> list[str]:
+        return [ID_COLUMN, *(field.name for field in self.dataset.fields if field.kind is Kind.EXACT_TEXT)]
 
     @property
     @override

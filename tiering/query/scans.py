@@ -16,10 +16,12 @@ from tiering.model.time_axis import DATED_RANGE
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan, quote_literal
 from tiering.query.kinds import scan_class_of
+from tiering.query.numbers.constants import classify_constants, list_candidate_ids, stands_for_value
 from tiering.query.plan.newest import find_newest_need
 from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
 from tiering.stores.bson import decimals
+from tiering.stores.bson.columns import ID_COLUMN
 
 _UNCHANGED = "({})"
 _CONSTANTS_AT_ONCE = 500
@@ -61,16 +63,16 @@ def plan_scan(
     scan = scan_class_of(dataset)(
         dataset,
         scan_columns,
-        tuple(bound for bound in bounds if bound.column in dataset.key),
+        tuple(bound for bound in bounds if _compares_stored_key(dataset, bound)),
         wants_exact=True,
         shows_exact=need.wants_exact,
         only_for_identity=frozenset(dataset.key) - used_names,
-        value_bounds=tuple(bound for bound in bounds if bound.column not in dataset.key),
+        value_bounds=tuple(bound for bound in bounds if not _compares_stored_key(dataset, bound)),
         time_zone=time_zone,
     )
     if dataset.is_tiered and kinds.get(dataset.time_column) in _ORDERED_TIME_KINDS:
         begins = [replace(scan, bounds=tuple(use_bounds)).begin for use_bounds in bounds_by_use]
-        newest = find_newest_need(select, need.uses, begins, dataset.time_column, scan.postgres_text_columns)
+        newest = find_newest_need(select, need.uses, begins, dataset.time_column, scan.rewritten_columns)
         scan = replace(scan, newest=newest)
     is_plain = all(c.kind is not Kind.EXACT_TEXT and not c.unknown_until for c in scan.visible_columns)
     is_widened = len(need.uses) > 1 or any(condition.days_after for condition in need.uses[0].filters)
@@ -80,6 +82,16 @@ def plan_scan(
     if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATING_KINDS for bound in bounds):
         return replace(scan, summary=summary)
     return scan
+
+
+def _compares_stored_key(dataset: Dataset, bound: BoundFilter) -> bool:
+    """Return whether a filter is on a key column, and lists its values as they are stored.
+
+    A numeric `_id` has many stored spellings, so only MongoDB can apply a filter on its value.
+    """
+    if dataset.form is Form.DOCUMENTS and bound.column == ID_COLUMN and any(map(stands_for_value, bound.values)):
+        return False
+    return bound.column in dataset.key
 
 
 def _widen_for_zone(condition: ColumnFilter, kinds: Mapping[str, Kind], time_zone: str) -> ColumnFilter:
@@ -195,7 +207,11 @@ def _evaluate_document_filter(engine: duck.Connection, condition: ColumnFilter, 
 
     Unlike `_evaluate_filter`, this also accepts float and boolean constants.
     """
-    if kind is Kind.FLOAT8:
+    if condition.column == ID_COLUMN:
+        values = tuple(_evaluate_constants(engine, condition.values, _UNCHANGED))
+        is_safe = condition.operator == "=" and all(map(_is_id_constant, values))
+        values = list_candidate_ids(classify_constants(values)) if is_safe else ()
+    elif kind is Kind.FLOAT8:
         values = tuple(_evaluate_constants(engine, condition.values, "({})::DOUBLE"))
         is_safe = all(value is not None and math.isfinite(value) for value in values)
     elif kind is Kind.BOOL:
@@ -207,6 +223,11 @@ def _evaluate_document_filter(engine: duck.Connection, condition: ColumnFilter, 
     else:
         return _evaluate_filter(engine, condition, kind)
     return BoundFilter(condition.column, condition.operator, values) if is_safe else None
+
+
+def _is_id_constant(value: Any) -> bool:
+    """Return whether a constant is a text or an exact number. DuckDB has rounded a number with an exponent."""
+    return type(value) in (int, Decimal) or (isinstance(value, str) and "\0" not in value)
 
 
 def _fits_decimal_field(value: Any) -> bool:

@@ -12,14 +12,16 @@ from functools import partial
 import pyarrow as pa
 
 from tiering import errors
-from tiering.model import EXACT_COLUMN
+from tiering.model import EXACT_COLUMN, Column
 from tiering.policy.kinds import row_datasets
 from tiering.query.differences import affects_data, find_sort_differences
 from tiering.query.engine import DatasetScan
 from tiering.query.export.spool import ResultSpool
 from tiering.query.export.values import NUMBER_AS_TEXT
-from tiering.query.kinds import TableScan
+from tiering.query.kinds import DocumentScan, TableScan
 from tiering.query.macros import Macros, respell_constants
+from tiering.query.numbers.api import NumberRewrite, rewrite_numbers
+from tiering.query.numbers.macros import define_number_macros
 from tiering.query.plan.dialect import NUMERIC_CAST, DialectDifference, has_misread_json_operator
 from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_numeric
 from tiering.query.plan.operands import Macro, MacroPurpose, OperandRewriter
@@ -83,7 +85,9 @@ class PreparedStatement:
     differences: Sequence[DialectDifference]
     has_only_tables: bool
     has_misread_json_operator: bool
+    numbers: NumberRewrite
     needs_exact_values: bool = False
+    is_ad_hoc: bool = False
 
     def explained(self, prefix: str) -> PreparedStatement:
         """Return a copy with the EXPLAIN `prefix` prepended, and without the description of the result's columns."""
@@ -100,6 +104,7 @@ def prepare_statement(
     text: str,
     select: Node,
     scans: Sequence[DatasetScan],
+    adopted_columns: Mapping[str, Sequence[Column]],
     *,
     checks_order: bool,
     time_differences: Sequence[DialectDifference],
@@ -107,18 +112,21 @@ def prepare_statement(
     """Prepare a statement for DuckDB, and collect its possible differences from PostgreSQL.
 
     The statement is rewritten if it computes with columns that are stored as text, or if its aggregates are pushed
-    down.
+    down. `adopted_columns` has the columns of the views of adopted collections, which have no scan.
 
     Raises:
         BadQuery: an operation on such a column cannot give PostgreSQL's answer.
     """
     datasets = {scan.dataset.name: _dataset_fields(stores, scan, EXACT_COLUMN in text.lower()) for scan in scans}
     rewriter = StatementRewriter(OperandRewriter(text), partial(duck.expression_text, engine))
-    new_select = select
+    collections = {scan.dataset.name: scan.visible_columns for scan in scans if isinstance(scan, DocumentScan)}
+    tables = {scan.dataset.name: scan.visible_columns for scan in scans if not isinstance(scan, DocumentScan)}
+    numbers = rewrite_numbers(engine, text, select, {**collections, **adopted_columns}, tables)
+    new_select = numbers.select
     outputs = []
-    warnings = []
+    warnings = list(numbers.warnings)
     if any(field.origin for fields in datasets.values() for field in fields):
-        new_select = json.loads(json.dumps(select))  # several times as fast as deepcopy
+        new_select = json.loads(json.dumps(new_select))  # several times as fast as deepcopy
         outputs = rewriter.rewrite(new_select, datasets)
     for macro in rewriter.operands.macros.values():
         if macro.purpose is MacroPurpose.EQUALITY and len(macro.origin.constants) > _MACRO_CONSTANTS_MAX:
@@ -141,6 +149,7 @@ def prepare_statement(
         list(dict.fromkeys(differences)),
         has_only_tables=all(isinstance(scan, TableScan) for scan in scans),
         has_misread_json_operator=has_misread_json_operator(select),
+        numbers=numbers,
     )
 
 
@@ -178,6 +187,8 @@ def run_statement(
     with _add_error_hints(stores, prepared), duck.map_errors("query", "SQL"):
         views = {need.dataset: DatasetView(engine, scan, need) for scan, need in scans}
         warnings = [*prepared.warnings, *Macros(engine, stores.hot, views).define(prepared.macros)]
+        if operands := prepared.numbers.operands:
+            define_number_macros(engine, operands, views, warnings.append, is_ad_hoc=prepared.is_ad_hoc)
         result = _execute_with_widening(partial(_execute, engine, prepared.text, spool), list(views.values()))
         missing_values = [warning for view in views.values() for warning in view.missing_values()]
         if missing_values and prepared.needs_exact_values:

@@ -95,6 +95,15 @@ def test_an_erasure_finds_memories_and_specifications(platform, samples):
     assert "task_id" not in not_covered, "every report has a user"
 
 
+def test_numeric_ids_and_members_are_compared_by_value(platform):
+    trades = [{"_id": number, "created_at": BEGIN, "quantity_change": number * 2} for number in (9, 10, 100)]
+    platform.live[TRADES].insert_many(trades)
+    platform.follow()
+    shares = f"SELECT (document ->> 'quantity_change')::INT AS shares FROM {TRADES}"
+    assert platform.query(f"{shares} WHERE _id = 10") == [{"shares": 20}]
+    assert platform.query(f"{shares} WHERE _id < 100 ORDER BY _id") == [{"shares": 18}, {"shares": 20}]
+
+
 def test_tasks_funds_and_trades_can_be_queried_and_verify_lists_them(platform, samples):
     platform.follow()
     sessions = platform.query(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
@@ -17,12 +17,19 @@ from tiering.query.auto.plan.catalog import ENUM, CollationInfo, FunctionInfo, R
 from tiering.query.auto.plan.select import quote_name
 from tiering.query.auto.plan.tree import PgNode, Unlisted, list_oids, parse_tree
 from tiering.query.kinds import TableScan, scan_class_of
+from tiering.query.plan.syntax import BadQuery
 from tiering.query.postgres.binding import bind_columns, define_tables, has_word
-from tiering.query.postgres.stores.session import RESULT_VIEW, QuerySession, ResultColumn, open_session
+from tiering.query.postgres.stores.session import (
+    RESULT_VIEW,
+    QuerySession,
+    ResultColumn,
+    is_misunderstood,
+    open_session,
+)
 from tiering.query.postgres.stores.temp_table import TempColumn, TempTable, describe_columns, resolve_table
 from tiering.query.stores import zones
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import fetch, fetch_value
+from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
 from tiering.stores.postgres.partitions import regclass
 
 TREE_BYTES_MAX = 20_000_000
@@ -200,9 +207,25 @@ def analyze_statement(
     with open_session(stores.hot, table_datasets, settings.used) as session:
         tables = define_tables(stores, session, statement, aliases, warn.append)
         duckdb_only = list(_define_duckdb_only_tables(stores, session, statement, datasets))
-        columns = bind_columns(session, statement, [*tables, *duckdb_only])
+        try:
+            columns = bind_columns(session, statement, [*tables, *duckdb_only])
+        except BadQuery as rejection:
+            columns = _bind_with_numeric_ids(session, statement, duckdb_only, rejection)
         by_name = {table.name: table for table in (*tables, *duckdb_only)}
         yield Analysis(session, columns, by_name, frozenset(table.name for table in duckdb_only))
+
+
+def _bind_with_numeric_ids(
+    session: QuerySession, statement: str, tables: Sequence[TempTable], rejection: BadQuery
+) -> list[ResultColumn]:
+    """Bind a statement such as `… WHERE _id = 3`, because an `_id` may be a number. Otherwise raise `rejection`."""
+    collections = [table for table in tables if scan_class_of(table.dataset) is not TableScan]
+    if collections and has_word(statement, "_id") and is_misunderstood(rejection):
+        with suppress(BadQuery):
+            for table in collections:
+                execute_format(session.connection, "ALTER TABLE {} ALTER _id TYPE numeric USING NULL", table.relation)
+            return session.bind(statement)
+    raise rejection
 
 
 def _define_duckdb_only_tables(
