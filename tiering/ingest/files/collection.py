@@ -15,6 +15,7 @@ from uuid import UUID
 from tiering import errors
 from tiering.ingest import documents
 from tiering.ingest.documents import NOT_SAME, DocumentMatch
+from tiering.ingest.files.document_ids import IdChooser, read_file_id, with_objects
 from tiering.ingest.files.plan import news
 from tiering.ingest.files.plan.columns import RAW
 from tiering.ingest.files.plan.documents import build_document, parse_instant, parse_value
@@ -27,6 +28,7 @@ from tiering.model.text import plural
 from tiering.policy import trading_names
 from tiering.policy.spans import merge_ranges, overlaps_any
 from tiering.stores.bson.encode import encode_document
+from tiering.stores.bson.text import parse_extended_json
 from tiering.stores.opening import Stores
 
 DOCUMENT_BYTES_MAX = 16 << 20
@@ -36,11 +38,11 @@ _REPEATED_ID_REMEDY = (
 )
 
 
-def _check_documents(dataset: Dataset, readers: Sequence[TableReader]) -> documents.DocumentSpan | None:
+def _check_documents(dataset: Dataset, readers: Sequence[TableReader], ids: IdChooser) -> documents.DocumentSpan | None:
     """Return the time span of the rows, if there are any. Raises SchemaMismatch for rows that cannot be stored."""
     first = None
     last = None
-    for instant, _ in _read_documents(dataset, readers, {}):
+    for instant, _ in _read_documents(dataset, readers, {}, ids):
         first = min(first or instant, instant)
         last = max(last or instant, instant)
     return (first - ROUNDING, last + ROUNDING) if first and last else None
@@ -57,13 +59,15 @@ def load_documents(
 
     `before_writing` is called just before the first write. If it is None, this is a dry run.
     """
-    if (span := _check_documents(dataset, readers)) is None:
+    ids = IdChooser()
+    if (span := _check_documents(dataset, readers, ids)) is None:
         return {}
     has_ids = any(reader.matched.input_for("_id") for reader in readers)  # their documents can be of any time
     existing = documents.read_digests(stores, dataset, None if has_ids else span)
+    ids.add_stored(existing if has_ids else {})
 
     def read_rows() -> Iterator[tuple[datetime, dict[str, Any]]]:
-        return _read_documents(dataset, readers, {} if on_conflict == "replace" else existing)
+        return _read_documents(dataset, readers, {} if on_conflict == "replace" else existing, ids)
 
     matches = documents.compare_documents(dataset, (document for _, document in read_rows()), existing)
     if (different := matches[DocumentMatch.DIFFERENT]) and on_conflict == "refuse":
@@ -88,27 +92,29 @@ def load_documents(
 
 
 def _read_documents(
-    dataset: Dataset, readers: Sequence[TableReader], kept: Mapping[str, bytes]
+    dataset: Dataset, readers: Sequence[TableReader], kept: Mapping[str, bytes], ids: IdChooser
 ) -> Iterator[tuple[datetime, dict[str, Any]]]:
     """Convert the rows of the input tables to documents, and yield each distinct document with its time.
 
     `kept` has the hashes of the stored documents that must not be replaced. Invalid rows raise SchemaMismatch at the
     end of their table.
     """
-    digests: dict[object, bytes] = {}
-    for reader in readers:
+    digests: dict[str, bytes] = {}
+    for reader in map(with_objects, readers):
         problems = ParseProblems()
         for row in (row for batch in reader.batches(problems) for row in batch.to_pylist()):
             try:
-                document = _to_document(dataset, reader, row)
+                file_id = read_file_id(reader, row.get("_id"))
+                document = _to_document(dataset, reader, row | {"_id": file_id.text})
+                key, document = ids.choose(document, file_id)
                 digest = _digest(document)
-            except (ValueError, OverflowError) as exc:
+            except (ValueError, OverflowError, RecursionError) as exc:
                 problems.add(row[LINE], str(exc), getattr(exc, "remedy", ""))
                 continue
-            if document["_id"] not in digests:
-                digests[document["_id"]] = digest
+            if key not in digests:
+                digests[key] = digest
                 yield parse_instant(row[dataset.time_column]), _with_related_symbol(dataset, reader, document, kept)
-            elif digests[document["_id"]] != digest:
+            elif digests[key] != digest:
                 problems.add(
                     row[LINE], "the line has the same _id as an earlier line, but different values", _REPEATED_ID_REMEDY
                 )
@@ -141,7 +147,10 @@ def _to_document(dataset: Dataset, reader: TableReader, row: dict[str, Any]) -> 
         text = normalise_name(text) if item.column == trading_names.SYMBOL_COLUMN else text
         time_format = dataset.time_format if item.column == dataset.time_column else TimeFormat.DATE
         try:
-            value = parse_value(text, item.pg_type, time_format, is_rounded=reader.notation.is_rounded)
+            if item.pg_type == "json":
+                value = parse_extended_json(text)
+            else:
+                value = parse_value(text, item.pg_type, time_format, is_rounded=reader.notation.is_rounded)
             value = UUID(value) if item.pg_type == "uuid" else value
         except (ValueError, RecursionError) as exc:
             raise ParseError(f"{item.column} {text[:80]!r}: {exc}", getattr(exc, "remedy", "")) from None

@@ -179,21 +179,30 @@ def json_sheets(
             has_own_lines = False
         last_line = line
 
-    def cells(skipped: int, width: int) -> Iterator[tuple[int, list[str | None]]]:
+    def cells(skipped: int, width: int, has_objects: bool) -> Iterator[tuple[int, list[str | None]]]:
         for number, (line, row) in islice(enumerate(rows(), 1), skipped if is_grid else 0, None):
             position = line if has_own_lines else number
             if is_grid and len(row) != width:
                 raise bad_rows_error(name, [(position, f"expected {plural(width, 'value')}, found {len(row)}")], 1)
-            yield position, [*map(_json_text, row if is_grid else map(row.get, keys))]
+            texts = [*map(_json_text, row if is_grid else map(row.get, keys))]
+            if has_objects and row.get("_id") is not None:
+                texts[list(keys).index("_id")] = _json_text([row])
+            yield position, texts
 
-    def batches(skipped: int, width: int) -> Iterator[Batch]:
-        return batches_of(cells(skipped, width), width)
+    def batches(skipped: int, width: int, has_objects: bool = False) -> Iterator[Batch]:
+        return batches_of(cells(skipped, width, has_objects), width)
 
     if not is_grid:
-        return [Sheet(name, path, "JSON", "", (tuple(keys),), batches, is_grid=False, lists=lists)]
+        sheet = Sheet(name, path, "JSON", "", (tuple(keys),), batches, is_grid=False, lists=lists)
+        return [replace(sheet, with_objects=partial(batches, has_objects=True))]
     texts = ((line, [*map(_json_text, row)]) for line, row in islice(rows(), skipped_rows, None))
     head = take_head(texts)
     return [Sheet(name, path, "JSON", "", ((),) * skipped_rows + head, batches)]
+
+
+def read_id_text(cell: str) -> str | None:
+    """Return the text that `Sheet.batches` has for `_id`, given the cell from `Sheet.with_objects`."""
+    return _json_text(_make_decoder().decode(cell)[0]["_id"])
 
 
 def _unique_members(name: str, pairs: list[tuple[str, Any]]) -> dict[str, Any]:

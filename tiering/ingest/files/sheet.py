@@ -64,6 +64,8 @@ class Sheet:
         remarks: how reshaping.py has changed the table.
         lists: if the file is a single JSON object, the lists of objects inside it. `--sheet` can load one of these
             lists instead.
+        with_objects: for JSON objects, a variant of `batches` in which the column `_id` has each row's whole object,
+            as a JSON array of one. The text of the cell alone does not tell the number 3 from the string "3".
     """
 
     name: str
@@ -81,6 +83,7 @@ class Sheet:
     zone: str = ""
     remarks: tuple[str, ...] = ()
     lists: tuple[str, ...] = ()
+    with_objects: Callable[[int, int], Iterator[Batch]] | None = None
 
 
 def select_members(path: Path, members: Sequence[str], names: Sequence[str]) -> list[str]:

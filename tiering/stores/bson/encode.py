@@ -33,7 +33,7 @@ _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
 def encode_document(document: Mapping[str, Any]) -> bytes:
     """Encode plain values. A Decimal becomes a Decimal128, and a 12-byte `_id` an ObjectId."""
     identity = document.get("_id")
-    is_object_id = isinstance(identity, bytes) and len(identity) == 12
+    is_object_id = type(identity) is bytes and len(identity) == 12  # a Binary stays one
     return encode({**document, "_id": ObjectId(identity)} if is_object_id else document, codec_options=_CODEC)
 
 

@@ -6,12 +6,13 @@ These functions handle one value at a time, in plain Python.
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from typing import Any
 
 import bson
 from bson import json_util
-from bson.binary import UuidRepresentation
+from bson.binary import Binary, UuidRepresentation
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.decimal128 import Decimal128
 from bson.errors import BSONError
@@ -25,6 +26,10 @@ _STRING = 2
 _HEX24 = re.compile(r"[0-9a-fA-F]{24}")
 _JSON_STARTS = ("{", '"')
 _RAW_BSON_PREFIX = '{"$bson": "'
+_TYPE_KEYS = (
+    "$oid", "$date", "$numberInt", "$numberLong", "$numberDouble", "$numberDecimal", "$binary", "$uuid", "$timestamp",
+    "$regularExpression", "$minKey", "$maxKey",
+)  # fmt: skip
 _CANONICAL = json_util.JSONOptions(
     json_mode=json_util.JSONMode.CANONICAL,
     uuid_representation=UuidRepresentation.UNSPECIFIED,
@@ -72,6 +77,22 @@ def parse_json(text: str) -> Any:
     return json_util.loads(text, json_options=_RELAXED)
 
 
+def parse_extended_json(text: str) -> Any:
+    """Parse JSON that may contain typed values as `mongoexport` writes them. Raises ValueError if it is invalid.
+
+    Other keys that start with a dollar sign, such as `$ref`, stay as they are.
+    """
+
+    def decode(members: dict[str, Any]) -> Any:
+        is_typed = len(members) == 1 and next(iter(members)) in _TYPE_KEYS
+        return json_util.object_hook(members, _CANONICAL) if is_typed else members
+
+    try:
+        return json.loads(text, object_hook=decode)
+    except (BSONError, TypeError, LookupError, ArithmeticError, AttributeError) as exc:
+        raise ValueError(f"invalid Extended JSON: {exc}") from exc
+
+
 def decode_value(element: bytes) -> Any:
     """Decode a BSON value, prefixed with its type byte, into a Python object. Return None if it cannot be decoded."""
     with contextlib.suppress(BSONError, UnicodeError, ValueError):
@@ -107,6 +128,12 @@ def parse_id(text: str) -> bytes:
     value = json_util.loads(text, json_options=_CANONICAL) if text.startswith(_JSON_STARTS) else text
     document = bson.encode({"": value}, codec_options=_CODEC)
     return document[4:5] + document[6:-1]
+
+
+def decode_id(element: bytes) -> Any:
+    """Decode an `_id` for `encode_document`, which would take 12 plain bytes for an ObjectId."""
+    value = decode_value(element)
+    return Binary(value) if type(value) is bytes else value
 
 
 def parse_key(text: str) -> bytes:

@@ -87,7 +87,7 @@ def refuse_bad_paths(paths: Sequence[str], reserved: str, subject: str) -> None:
 def parse_value(text: str, pg_type: str, time_format: TimeFormat, *, is_rounded: bool) -> Any:
     """Convert text in PostgreSQL's input syntax to a document's field value. Raises ValueError if it is invalid.
 
-    UUIDs are returned as text.
+    UUIDs and JSON are returned as text.
     """
     if pg_type == ZONED:
         return _parse_time(text, time_format, is_rounded)
@@ -95,7 +95,7 @@ def parse_value(text: str, pg_type: str, time_format: TimeFormat, *, is_rounded:
         if (word := text.strip().lower()) not in _BOOLEANS:
             raise ValueError("expected true or false")
         return _BOOLEANS[word]
-    parsers: dict[str, Any] = {"double precision": float, "bigint": int, "numeric": _parse_decimal, "json": json.loads}
+    parsers: dict[str, Any] = {"double precision": float, "bigint": int, "numeric": _parse_decimal}
     return parsers.get(pg_type, str)(text)
 
 
