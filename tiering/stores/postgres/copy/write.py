@@ -19,11 +19,11 @@ from tiering.errors import CorruptCopy
 from tiering.model import Column, Kind
 from tiering.stores.arrow.sizes import split_batch
 from tiering.stores.hints import RETRY_OR_REPORT_HINT
-from tiering.stores.postgres.connection import column_list, map_errors
+from tiering.stores.postgres.connection import column_list, fetch_value, map_errors
 from tiering.stores.postgres.copy import encode
 from tiering.stores.postgres.copy.libpq import CopyStream, open_copy_stream
 from tiering.stores.postgres.copy.matrix import ColumnMatrix
-from tiering.stores.postgres.copy.read import Relation, quote_relation
+from tiering.stores.postgres.copy.read import Relation, quote_relation, read_batches
 from tiering.stores.postgres.copy.receive import free_message
 
 _HEADER = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -47,6 +47,16 @@ _ENCODINGS: dict[Kind, int] = {
 }
 # Types whose binary form is their text. PostgreSQL casts every other EXACT_TEXT type from a staging table.
 _TEXT_ON_WIRE = re.compile(r"json|xml|character(\(\d+\))?")
+# A type leads to those of its domain, elements, fields and range.
+_LACKS_BINARY_FORM = """
+    WITH RECURSIVE used (id) AS (
+        SELECT to_regtype(name)::oid FROM unnest(%s::text[]) name
+        UNION SELECT unnest((
+            SELECT ARRAY[typbasetype, typelem]
+                || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0)
+                || ARRAY(SELECT rngsubtype FROM pg_range WHERE id IN (rngtypid, rngmultitypid))
+            FROM pg_type WHERE oid = id)) FROM used)
+    SELECT EXISTS (SELECT FROM used JOIN pg_type ON oid = id WHERE 0 IN (typsend::oid, typreceive::oid))"""
 
 
 def write_rows(
@@ -122,7 +132,7 @@ def _insert_statement(stage: sql.Identifier, table: Relation, columns: Sequence[
     values = sql.SQL(", ").join(
         sql.SQL("{}").format(sql.Identifier(c.name))
         if _copies_directly(c)
-        else sql.SQL("{}::" + c.pg_type).format(sql.Identifier(c.name))
+        else sql.SQL("{}::{}").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
         for c in columns
     )
     return sql.SQL("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE SELECT {} FROM {}").format(
@@ -220,6 +230,12 @@ def _column_encoding(column: Column) -> int:
     return encode.PUT_JSONB if column.pg_type == "jsonb" else _ENCODINGS.get(column.kind, encode.PUT_BYTES)
 
 
+def _lacks_binary_form(connection: Connection, columns: Sequence[Column]) -> bool:
+    types = [column.pg_type for column in columns if not _copies_directly(column)]
+    with map_errors("describe", "column types"):
+        return bool(types and fetch_value(connection, _LACKS_BINARY_FORM, (types,)))
+
+
 def stream_table(
     source: Connection,
     source_table: Relation,
@@ -232,11 +248,14 @@ def stream_table(
     The caller commits the target's transaction. The columns must have the same types in both tables.
 
     Returns:
-        The row count, confirmed by both servers, and the size of the stream in bytes.
+        The row count, confirmed by both servers, and the size of the stream in bytes. If a type has no binary form,
+        such as `isbn`, the rows pass through Arrow instead, and the size is 0.
 
     Raises:
         TieringError: either side failed. Both connections are then closed, so nothing can be committed.
     """
+    if _lacks_binary_form(target, columns):
+        return write_rows(target, target_table, columns, read_batches(source, source_table, columns)), 0
     columns_sql = column_list([c.name for c in columns])
     read = sql.SQL("COPY (SELECT {} FROM {}) TO STDOUT (FORMAT binary)").format(
         columns_sql, quote_relation(source_table)
