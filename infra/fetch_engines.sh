@@ -42,6 +42,11 @@ for version in 14 15 16 17; do
   fi
 done
 
+if [ ! -e postgres-postgis ]; then
+  from_conda postgis postgresql=18 postgis pgvector
+  ln -sf postgis/bin/postgres postgres-postgis
+fi
+
 # With the feature compatibility version 4.4, it writes the oplog of TradingAgents-CN's server.
 if [ ! -e mongod-5.0 ]; then
   from_conda mongodb mongodb=5.0

@@ -150,6 +150,10 @@ KINDS = {
     # Its columns
     "too many columns": ItemKind(
         _ALWAYS, f"{{table}} has {{name}} columns, and at most {COLUMNS_MAX} can be tiered", "Split the table."),
+    "confusable columns": ItemKind(
+        _ALWAYS, "the column names {name} of {table} differ only in case, so queries cannot tell them apart",
+        "Rename one of these columns. Tiering itself uses the name _exact.",
+        "no query needs those columns", "column_case"),
     "generated v": ItemKind(
         _ALWAYS, "{table} has virtual generated columns, which cannot be copied: {name}",
         "Make each such column GENERATED ALWAYS AS (…) STORED, or compute it in a view."),
@@ -171,6 +175,10 @@ KINDS = {
     "type without input": ItemKind(
         _ALWAYS, "column {name} of {table} has {detail} values, which PostgreSQL cannot read back",
         "Change the column's type to text."),
+    "rounded text": ItemKind(
+        (DOUBT, DOUBT, DOUBT), "column {name} of {table} has {detail} values, whose coordinates are rounded to 15 "
+        "decimal places when they are moved",
+        "Change the column's type to geometry.", "that is acceptable"),
     "unvalidated domain": ItemKind(
         _ALWAYS, "the domain {detail} in column {name} of {table} has a NOT VALID constraint, which values may fail",
         "Validate the constraint with ALTER DOMAIN, or drop it.", "all values satisfy the constraint"),

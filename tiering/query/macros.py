@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.model.text import format_bytes
-from tiering.query.engine import quote_identifier, quote_literal
+from tiering.query.engine import INCOMING, quote_identifier, quote_literal
 from tiering.query.plan import nodes
 from tiering.query.plan.nodes import TextOrigin
 from tiering.query.plan.operands import Macro, MacroPurpose, column_error
@@ -145,9 +145,9 @@ class Macros:
         """Return a DuckDB expression for the index of `x` in `texts`. It uses an ENUM type for constant-time lookup."""
         if not texts:
             return "NULL::BIGINT"
-        self.engine.register("incoming", pa.table({"x": texts, "n": pa.array(range(len(texts)))}))
-        self.engine.execute(f"CREATE TYPE {name} AS ENUM (SELECT x FROM incoming ORDER BY n)")
-        self.engine.unregister("incoming")
+        self.engine.register(INCOMING, pa.table({"x": texts, "n": pa.array(range(len(texts)))}))
+        self.engine.execute(f"CREATE TYPE {name} AS ENUM (SELECT x FROM {quote_identifier(INCOMING)} ORDER BY n)")
+        self.engine.unregister(INCOMING)
         return f"enum_code(TRY_CAST(x AS {name}))::BIGINT"
 
     def _unify_spellings(self, macro: Macro) -> bool:

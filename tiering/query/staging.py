@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 from tiering import errors
 from tiering.model import EXACT_COLUMN
 from tiering.model.parquet_page import DATA_PAGE_VERSION
-from tiering.query.engine import DatasetScan, Progress, duck_type, quote_identifier, quote_literal
+from tiering.query.engine import INCOMING, DatasetScan, Progress, duck_type, quote_identifier, quote_literal
 from tiering.query.stores import duck
 from tiering.stores.arrow.sizes import decode_dictionary, size_bound, split_batch
 
@@ -34,6 +34,7 @@ def fill_table(
 
     The table is named `<dataset> <place>`, where `place` is the source of the rows, such as "hot" or "warm".
     """
+    _require_distinct_names(scan)
     name = f"{scan.dataset.name} {place}"
     table = quote_identifier(name)
     columns = ", ".join(f"{quote_identifier(column)} {kind}" for column, kind in _column_types(scan).items())
@@ -42,6 +43,15 @@ def fill_table(
             engine.execute(f"DROP VIEW {table}; RESET VARIABLE {table}")
         engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} ({columns})")
     return _add_batches(engine, scan, place, batches, progress, TABLE_BYTES_MAX)
+
+
+def _require_distinct_names(scan: DatasetScan) -> None:
+    """Raise PermanentError if DuckDB, which ignores the case of ASCII letters, would confuse two of the columns."""
+    names: dict[bytes, str] = {}
+    for name in _column_types(scan):
+        if (other := names.setdefault(name.encode().lower(), name)) != name:
+            cause = f"the names of the columns {other} and {name} differ only in case, so they cannot be read together"
+            raise errors.PermanentError("query", scan.dataset.name, cause, f"Rename the column {other}.")
 
 
 def append_batches(
@@ -101,9 +111,9 @@ def _add_batches(
                 wrap_in_view(engine, name, " ".join(f"UNION ALL {select}" for select in selects))
                 break
             # As a stream, the batch is scanned without pyarrow.dataset, which takes long to import.
-            engine.register("incoming", batch.__arrow_c_stream__())
-            engine.execute(f"INSERT INTO {quote_identifier(name)} BY NAME SELECT * FROM incoming")
-            engine.unregister("incoming")
+            engine.register(INCOMING, batch.__arrow_c_stream__())
+            engine.execute(f"INSERT INTO {quote_identifier(name)} BY NAME FROM {quote_identifier(INCOMING)}")
+            engine.unregister(INCOMING)
     return row_count
 
 

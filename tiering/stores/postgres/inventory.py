@@ -135,6 +135,10 @@ _COLUMNS = """
     UNION ALL SELECT 'too many columns', (count(*) + %(inherited_count)s)::text, '' FROM pg_attribute
               WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
               HAVING count(*) + %(inherited_count)s > %(columns_max)s
+    UNION ALL SELECT 'confusable columns', string_agg(name, ' and ' ORDER BY name), '' FROM (
+                  SELECT attname::text COLLATE "C" FROM pg_attribute
+                  WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped UNION SELECT '_exact') names (name)
+              GROUP BY lower(name) HAVING count(*) > 1
     UNION ALL (
         WITH RECURSIVE used (name, id) AS (
             SELECT attname::text, atttypid FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
@@ -149,6 +153,7 @@ _COLUMNS = """
                 CASE WHEN EXISTS (SELECT FROM pg_largeobject_metadata) THEN 'large object' ELSE 'oid' END
             WHEN typtype = 'd' AND (SELECT NOT bool_and(convalidated) FROM pg_constraint WHERE contypid = id)
                 THEN 'unvalidated domain'
+            WHEN typname IN ('box2d', 'box3d') AND typtype = 'b' THEN 'rounded text'
             WHEN typtype <> 'b' OR typnamespace <> 'pg_catalog'::regnamespace THEN 'typtype ' || typtype::text
             WHEN typname ~ '^(reg(?!config|dictionary)|aclitem)' THEN 'catalog reference'
             WHEN typname ~ '^(pg_(?!lsn|snapshot)|gtsvector)' THEN 'type without input'
