@@ -133,6 +133,7 @@ NAMES = (
     *("at", "by", "order", "select", "filename", "file_row_number", "file_index", "rowid", "lake file", "r", "x"),
     *("names", "incoming", "current_date", "Mixed", "_EXACT ", "a.b", 'a"b', "it's", "a b", " ", "100%", "%s"),
     *("%(a)s", "{}", "{0}", "line\nbreak", "tab\t", "back\\slash", "$1", "?", "*", "/a~0", "$.a", "1", "--", ";"),
+    *("?column?", "_seed"),
     *("a,b", "a=b", "é", "É", "价格", "🦀", "n" * 63, "n" * 62 + "m", "é" * 31),
 )
 # A NaN is stored apart from its column, under the column's name.

@@ -64,7 +64,7 @@ def query(
     """Run a SQL query over all rows, including moved rows.
 
     Each table or collection in the policy file appears as an SQL table that contains every row exactly once, whether
-    moved or not. A query can also read the other tables of your PostgreSQL database. A query cannot change anything,
+    moved or not. A query can also read the other tables of your PostgreSQL database. A query cannot change any rows,
     and cannot access files, other hosts or settings.
 
     The statement is evaluated in your database's time zone. The times in the result are printed in UTC.

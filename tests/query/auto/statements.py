@@ -1,6 +1,9 @@
 """Statements on the table `mixed`, by the engine that `auto` must choose for them."""
 
 IN_POSTGRES = (
+    # DuckDB's padding with zeros would give these quotients more digits.
+    "SELECT id, (sum(amount) + 1000000000000000000) / 7 FROM mixed GROUP BY 1 ORDER BY 1",
+    "SELECT sum(CASE WHEN id < 0 THEN a_numeric * 0.0825 ELSE 100000000000000 END) / 7 FROM mixed",
     "SELECT count(*) FROM mixed WHERE props ->> '/pricing' IS NOT NULL",
     "SELECT count(*) FROM mixed WHERE props ->> 'price' = '19.90'",
     "SELECT sum((props ->> 'rate')::numeric(38, 18)), max(props ->> ''), max(props ->> '$browser') FROM mixed",
@@ -31,6 +34,7 @@ IN_DUCKDB = (
     "SELECT 7 / 2, 1.0 / 3, 'a' || 'b', -2147483648, 0.000100, date '2024-01-31' + interval '1 month'",
 )
 WITH_A_LAST_STEP = (
+    "SELECT a_int4, CASE WHEN avg(id) > 120 THEN 0 ELSE count(*) END FROM mixed GROUP BY 1 ORDER BY count(*) DESC, 1",
     "SELECT icu, count(*) FROM mixed GROUP BY icu ORDER BY icu DESC LIMIT 9",
     "SELECT a_bool, avg(a_numeric), round(avg(a_int4), 2), sum(a_int8) / count(*) FROM mixed GROUP BY 1 ORDER BY 1",
     "SELECT to_char(date_trunc('month', created_at), 'Mon YY') FROM mixed GROUP BY date_trunc('month', created_at) "

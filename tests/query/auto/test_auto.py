@@ -31,6 +31,8 @@ def test_the_result_is_the_plain_tables(site, statement):
         "SELECT count(price), count(due), max(price), sum(price) FROM special",
         "SELECT count(*) FROM special WHERE price IS NULL",
         "SELECT extract(year FROM due) FROM special WHERE id = 2",
+        "SELECT due FROM special WHERE id = 2",
+        "SELECT due::timestamp FROM special WHERE id = 2",
     ],
 )
 def test_a_value_that_duckdb_cannot_hold_is_left_to_postgresql(site, statement):
@@ -69,10 +71,12 @@ def test_postgresqls_errors_are_raised(site):
 
 def test_a_function_with_side_effects_is_never_called(site):
     site.sql("""CREATE SEQUENCE calls; CREATE VIEW locking AS SELECT pg_try_advisory_lock(120) AS is_locked;
-                CREATE FUNCTION note_call(int) RETURNS bigint LANGUAGE sql AS 'SELECT nextval(''calls'')'""")
+                CREATE FUNCTION note_call(int) RETURNS bigint LANGUAGE sql AS 'SELECT nextval(''calls'')';
+                CREATE DOMAIN noted AS int CHECK (note_call(VALUE) > 0); CREATE DOMAIN also_noted AS noted""")
     for statement in (
         "SELECT note_call(id) FROM mixed",
         "SELECT is_locked FROM locking",
+        "SELECT id::also_noted FROM mixed",
         "SELECT pg_terminate_backend(0)",
         "SELECT * FROM pg_sleep(3600)",
         "EXPLAIN ANALYZE SELECT set_config('work_mem', '1MB', false)",
@@ -87,6 +91,10 @@ def test_a_statement_that_only_duckdb_understands_runs_there_with_a_warning(site
     answer = site.ask("SELECT strftime(max(created_at), '%Y') FROM mixed")
     assert (answer.engine, site.last_rows) == (QueryEngine.DUCKDB, [("2026",)])
     assert ["does not understand" in warning for warning in site.last_warnings] == [True]
+    site.ask("SELECT id, s._exact FROM special s WHERE id = 4")
+    assert (site.last_rows, site.last_warnings) == ([(4, None)], [])
+    site.ask("SELECT id / 2, _exact FROM special WHERE id = 4")
+    assert ["int4 / int4" in warning for warning in site.last_warnings] == [True]
     site.ask("SHOW TABLES")
     assert (site.last_rows, site.last_warnings) == ([("mixed",), ("special",)], [])
 
@@ -145,12 +153,16 @@ def test_the_policy_chooses_the_default_engine(site, tmp_path):
             assert (answer["rows"], "warnings" in answer, answer["engine"]) == (rows, is_warned, "duckdb")
         assert json.loads(site.ok("query", IN_POSTGRES[0], "--json").out)["engine"] == "postgres"
         for exported in (
-            "SELECT id, id, a_int2 * 2, a_uuid FROM mixed ORDER BY 1",
-            IN_POSTGRES[4],
-            WITH_A_LAST_STEP[1],
+            "SELECT id, id, a_int2 * 2, a_uuid, amount FROM mixed ORDER BY 1",
+            "SELECT amount FROM mixed WHERE false",
+            "SELECT due FROM special WHERE id = 2",
+            IN_POSTGRES[6],
+            WITH_A_LAST_STEP[2],
         ):
             site.ok("query", exported, "--out", tmp_path / "rows.parquet")
             file = pq.ParquetFile(tmp_path / "rows.parquet").read()
-            assert [column.to_pylist() for column in file.columns] == [c.to_pylist() for c in site.ask(exported).rows]
+            expected = site.ask(exported, engine=QueryEngine.POSTGRES).rows
+            assert [column.to_pylist() for column in file.columns] == [column.to_pylist() for column in expected]
+            assert file.schema.types == expected.schema.types
     finally:
         policy.write_text(before)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pyarrow as pa
 
@@ -13,7 +14,7 @@ from tiering.model import Dataset
 from tiering.model.defaults import QueryEngine
 from tiering.model.time_settings import SqlSettings
 from tiering.query import api as duckdb_engine
-from tiering.query.auto.plan.equivalents import MACROS
+from tiering.query.auto.plan.equivalents import LEFT_TO_POSTGRES, MACROS
 from tiering.query.auto.plan.names import redirect_qualified_names
 from tiering.query.auto.plan.steps import GROUPS_MAX, Translation, require_listed_as_written, translate_statement
 from tiering.query.auto.plan.tree import Unlisted
@@ -25,7 +26,7 @@ from tiering.query.parsing import require_short
 from tiering.query.plan.syntax import BadQuery
 from tiering.query.postgres import api as postgres_engine
 from tiering.query.postgres.loading import QueryOptions
-from tiering.query.postgres.results import conform_result
+from tiering.query.postgres.results import conform_batch, find_result_schema
 from tiering.query.postgres.stores.session import ResultColumn, is_misunderstood
 from tiering.query.statement import InexactValues
 from tiering.stores.opening import Stores
@@ -33,6 +34,8 @@ from tiering.stores.opening import Stores
 _LISTING = re.compile(r"\s*(show|describe|desc)\b", re.IGNORECASE)
 _SHORT_FLOAT = re.compile(r"(::|\bas\s)\s*float\b(?!\s*\()", re.IGNORECASE)
 """A cast to `float` is one to `float8` in PostgreSQL's tree, but to `real` in DuckDB."""
+_EXACT_COLUMN = re.compile(r'(\w+\.)?("_exact"|\b_exact\b)', re.IGNORECASE)
+"""Tiering's own warnings suggest this column, which the temporary tables do not have."""
 _USE_AUTO = "For PostgreSQL's result, add `--engine auto`."
 
 
@@ -87,8 +90,7 @@ def run_query(
         try:
             return _run_translation(stores, choice, mode, options, spool)
         except BadQuery as exc:
-            detail = "that it cannot hold" if isinstance(exc, InexactValues) else "that it does not compute exactly"
-            choice = _Choice(QueryEngine.POSTGRES, f"DuckDB met a value {detail}")
+            choice = _Choice(QueryEngine.POSTGRES, _describe_fallback(exc))
     if choice.engine is QueryEngine.POSTGRES:
         options = replace(options, aliases=aliases)
         if mode:
@@ -104,6 +106,12 @@ def run_query(
     if choice.unlisted:
         options.warn(choice.unlisted)
     return Answer(_with_reason(rows, choice) if mode else rows, choice.engine, choice.reason)
+
+
+def _describe_fallback(failure: BadQuery) -> str:
+    if isinstance(failure, InexactValues) or LEFT_TO_POSTGRES in failure.cause:
+        return "DuckDB met a value that it does not compute exactly"
+    return f"DuckDB could not finish the statement ({failure.cause.partition('LINE ')[0].strip()})"
 
 
 def _choose_engine(stores: Stores, statement: str, aliases: Mapping[str, Dataset], settings: SqlSettings) -> _Choice:
@@ -123,6 +131,9 @@ def _choose_engine(stores: Stores, statement: str, aliases: Mapping[str, Dataset
     except BadQuery as exc:
         if not is_misunderstood(exc):
             raise
+        if (without_exact := _EXACT_COLUMN.sub("CAST(NULL AS text)", statement)) != statement:
+            unlisted = _check_text(stores, without_exact, aliases, settings, "")
+            return _Choice(QueryEngine.DUCKDB, "only DuckDB has the column _exact", unlisted=unlisted)
         reason = f"PostgreSQL does not understand the statement ({exc.cause})"
         return _Choice(QueryEngine.DUCKDB, reason, unlisted=_describe_foreign_sql(exc), rejection=exc)
     except (errors.AccessDenied, errors.StoreUnavailable) as exc:
@@ -181,13 +192,23 @@ def _run_translation(
         if rows.num_rows > GROUPS_MAX:
             raise BadQuery("query", "SQL", "there are too many groups for the last step")
         rows = run_last_step(stores.hot, step, rows, choice.columns, options.settings.used)
-    elif spool:
-        spool.schema = rows.rename_columns([column.name for column in choice.columns]).schema
     else:
-        rows = conform_result(rows, choice.columns)
+        rows = _conform(spool or rows, choice.columns)
     for warning in warnings:
         options.warn(warning)
-    return Answer(spool or rows, choice.engine, choice.reason)
+    return Answer(rows, choice.engine, choice.reason)
+
+
+def _conform(rows: pa.Table | ResultSpool, columns: Sequence[ResultColumn]) -> pa.Table | ResultSpool:
+    """Give DuckDB's result the names and types of the PostgreSQL engine."""
+    schema = find_result_schema(rows.schema, rows.to_batches(), columns)
+    if schema is None:
+        raise InexactValues("query", "SQL", "a date is outside the years 1 to 9999")
+    convert = partial(conform_batch, schema=schema, columns=columns)
+    if isinstance(rows, ResultSpool):
+        rows.convert_to(schema, convert)
+        return rows
+    return pa.Table.from_batches(map(convert, rows.to_batches()), schema)
 
 
 def _run_as_written(
@@ -230,11 +251,20 @@ def describe_unlisted(stores: Stores, text: str, settings: SqlSettings) -> str:
     if _LISTING.match(statement):
         return ""
     redirected, aliases = redirect_qualified_names(statement, postgres_engine.list_tiered_tables(stores))
+    return _check_text(stores, redirected, aliases, settings, _USE_AUTO)
+
+
+def _check_text(
+    stores: Stores, statement: str, aliases: Mapping[str, Dataset], settings: SqlSettings, advice: str
+) -> str:
+    """Return a warning about the statement as it is written, or "". `advice` is added if PostgreSQL could run it."""
     try:
-        with analyze_statement(stores, redirected, aliases, settings, []) as analysis:
+        with analyze_statement(stores, statement, aliases, settings, []) as analysis:
             warning = _check_as_written(analysis, statement)
-            return f"{warning} {_USE_AUTO}" if warning and not analysis.find_duckdb_only_source() else warning
+            return f"{warning} {advice}".strip() if warning and not analysis.find_duckdb_only_source() else warning
     except BadQuery as exc:
+        if (without_exact := _EXACT_COLUMN.sub("CAST(NULL AS text)", statement)) != statement:
+            return _check_text(stores, without_exact, aliases, settings, "")
         return _describe_foreign_sql(exc)
     except (errors.AccessDenied, errors.StoreUnavailable) as exc:
         return (

@@ -6,7 +6,7 @@ The export starts only after the query has produced every row.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
@@ -27,6 +27,12 @@ class ResultSpool:
         self._file = file
         self.schema = pa.schema([])
         self.num_rows = 0
+        self._convert: Callable[[pa.RecordBatch], pa.RecordBatch] = lambda batch: batch
+
+    def convert_to(self, schema: pa.Schema, convert: Callable[[pa.RecordBatch], pa.RecordBatch]) -> None:
+        """Convert each batch to another schema whenever it is read from now on."""
+        self.schema = schema
+        self._convert = convert
 
     def fill(self, batches: Iterable[pa.RecordBatch]) -> None:
         """Replace the stored result with `batches`, which must not be empty. Raises StoreFull if the disk is full."""
@@ -51,7 +57,7 @@ class ResultSpool:
         """Yield the stored rows as Arrow record batches, using the column names and metadata of `self.schema`."""
         self._file.seek(0)
         for batch in pa.ipc.open_stream(self._file):
-            yield pa.record_batch(batch.columns, schema=self.schema)
+            yield pa.record_batch(self._convert(batch).columns, schema=self.schema)
 
 
 @contextmanager

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from tiering.query.export.values import NUMBER_AS_TEXT
 from tiering.query.postgres.stores.session import ResultColumn
@@ -13,6 +14,7 @@ _DIGITS_MAX = 38
 _BOOLEAN = 16
 _BYTEA = 17
 _NUMERIC = 1700
+_NOT_CONVERTIBLE = "text"
 _TYPES = {
     20: pa.int64(),
     21: pa.int32(),
@@ -45,19 +47,66 @@ def convert_result(texts: pa.Table, type_oids: Sequence[int]) -> pa.Table:
     return pa.Table.from_arrays(columns, schema=pa.schema(fields))
 
 
-def conform_result(rows: pa.Table, columns: Sequence[ResultColumn]) -> pa.Table:
-    """Give a result from DuckDB the names and types that it would have had in the PostgreSQL engine."""
+def find_result_schema(
+    schema: pa.Schema, batches: Iterable[pa.RecordBatch], columns: Sequence[ResultColumn]
+) -> pa.Schema | None:
+    """Return the names and types that a result from DuckDB would have had in the PostgreSQL engine.
+
+    Return None if the result has a date outside the years 1 to 9999, which that engine returns as text.
+    """
+    samples: list[set[str]] = [set() for _ in columns]
+    for batch in batches:
+        for array, column, sample in zip(batch.columns, columns, samples, strict=True):
+            if pa.types.is_date(array.type) or pa.types.is_timestamp(array.type):
+                try:
+                    pc.min_max(array.cast(pa.timestamp("us")) if pa.types.is_timestamp(array.type) else array).as_py()
+                except (OverflowError, ValueError):
+                    return None
+            elif _is_text(array.type) and column.type_oid in (_NUMERIC, *_TYPES):
+                sample.update(_find_deciding_texts(array, column.type_oid))
     fields = []
+    for field, column, sample in zip(schema, columns, samples, strict=True):
+        if _is_text(field.type):
+            texts = pa.table([pa.array(sample, pa.string())], [column.name])
+            fields.append(convert_result(texts, [column.type_oid]).field(0))
+        elif pa.types.is_decimal(field.type):
+            fields.append(pa.field(column.name, pa.decimal128(_DIGITS_MAX, field.type.scale)))
+        else:
+            fields.append(pa.field(column.name, field.type))
+    return pa.schema(fields)
+
+
+def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, columns: Sequence[ResultColumn]) -> pa.RecordBatch:
+    """Convert part of a result from DuckDB to the schema that `find_result_schema` has returned."""
     arrays = []
-    for array, column in zip(rows.columns, columns, strict=True):
-        converted = pa.table([array], [column.name])
-        if pa.types.is_string(array.type) or pa.types.is_large_string(array.type):
-            converted = convert_result(converted, [column.type_oid])
-        elif pa.types.is_decimal(array.type):
-            converted = pa.table([array.cast(pa.decimal128(_DIGITS_MAX, array.type.scale))], [column.name])
-        fields.append(converted.field(0))
-        arrays.append(converted.column(0))
-    return pa.Table.from_arrays(arrays, schema=pa.schema(fields))
+    for array, field, column in zip(batch.columns, schema, columns, strict=True):
+        needs_parsing = _is_text(array.type) and column.type_oid in (_BOOLEAN, _BYTEA)
+        arrays.append(_convert_column(array, column.type_oid) if needs_parsing else array.cast(field.type))
+    return pa.record_batch(arrays, schema=schema)
+
+
+def _is_text(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind))
+
+
+def _find_deciding_texts(array: pa.Array, type_oid: int) -> list[str]:
+    """Return the few values of a column that decide its Arrow type."""
+    texts: list[str] = array.drop_null().unique().to_pylist()
+    try:
+        _convert_column(array, type_oid)
+    except pa.ArrowInvalid:
+        return [_NOT_CONVERTIBLE]
+    if type_oid != _NUMERIC or not texts:
+        return []
+    return [max(texts, key=_count_decimal_places), max(texts, key=_count_whole_digits)]
+
+
+def _count_decimal_places(text: str) -> int:
+    return len(text.partition(".")[2])
+
+
+def _count_whole_digits(text: str) -> int:
+    return len(text.partition(".")[0].lstrip("-0"))
 
 
 def _convert_column(column: pa.ChunkedArray, type_oid: int) -> pa.Array | pa.ChunkedArray:
@@ -71,8 +120,8 @@ def _convert_column(column: pa.ChunkedArray, type_oid: int) -> pa.Array | pa.Chu
 
 
 def _decimal_type(texts: Sequence[str]) -> pa.DataType:
-    scale = max((len(text.partition(".")[2]) for text in texts), default=0)
-    whole_digits = max((len(text.partition(".")[0].lstrip("-0")) for text in texts), default=0)
+    scale = max(map(_count_decimal_places, texts), default=0)
+    whole_digits = max(map(_count_whole_digits, texts), default=0)
     if whole_digits + scale > _DIGITS_MAX:
         raise pa.ArrowInvalid("too many digits")
     return pa.decimal128(_DIGITS_MAX, scale)

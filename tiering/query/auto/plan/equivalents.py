@@ -18,7 +18,8 @@ from tiering.query.auto.plan.catalog import ENUM
 from tiering.query.auto.plan.constants import DUCKDB_TYPES, INTEGERS, Constant, quote_text
 from tiering.query.plan.syntax import ZONE_GUARD, ZONE_YEARS
 
-FAIL = "error('this value is left to PostgreSQL')"
+LEFT_TO_POSTGRES = "this value is left to PostgreSQL"
+FAIL = f"error('{LEFT_TO_POSTGRES}')"
 MACROS = f"""
     CREATE TEMP MACRO {ZONE_GUARD}(x) AS CASE
         WHEN epoch_us(x) < epoch_us(TIMESTAMP '{ZONE_YEARS[0]}-01-09')

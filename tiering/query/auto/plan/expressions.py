@@ -281,7 +281,7 @@ class ExpressionTranslator:
 def unify(values: Sequence[Sql], result_type: str) -> tuple[list[str], int | None]:
     """Cast the alternatives of a CASE or a UNION to one type, so that DuckDB does not choose. Also return its scale."""
     if any(value.type != result_type for value in values):
-        raise Unlisted("alternatives of different types")
+        raise Unlisted("a CASE or UNION with different types")
     if result_type in DUCKDB_TYPES:
         return [f"CAST({value.text} AS {DUCKDB_TYPES[result_type]})" for value in values], None
     scales = [value.scale for value in values if value.scale is not None]

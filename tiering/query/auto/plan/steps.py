@@ -24,7 +24,7 @@ class LastStep:
     """The part of a statement that PostgreSQL computes from DuckDB's groups.
 
     Attributes:
-        select_list, clauses: The SQL before and after the FROM clause, whose columns are c1, c2 and so on.
+        select_list, clauses: The SQL before and after the FROM clause, whose columns are groups.c1 and so on.
         types: The PostgreSQL type of each of those columns.
         reason: What DuckDB could not compute.
     """
@@ -53,7 +53,10 @@ def translate_statement(query: PgNode, catalog: StatementCatalog) -> Translation
         is_grouped = query["hasAggs"] == "true" or query["groupClause"]
         if not is_grouped or query["distinctClause"] or query["windowClause"]:
             raise
-        return _GroupSplitter(select).split(str(unlisted))
+        try:
+            return _GroupSplitter(select).split(str(unlisted))
+        except Unlisted:
+            raise unlisted from None  # the splitter only finds a consequence of the first obstacle
 
 
 def require_listed_as_written(query: PgNode, catalog: StatementCatalog) -> None:
@@ -126,4 +129,5 @@ class _GroupSplitter:
     def _add_column(self, value: Sql, pg_type: str) -> str:
         if value.type not in (*DUCKDB_TYPES, "numeric", ENUM):
             raise Unlisted(f"a result of the type {value.type}")
-        return self._columns.setdefault((value.text, pg_type), f"c{len(self._columns) + 1}")
+        # Qualified, because ORDER BY would otherwise prefer a result column that has inherited the name.
+        return self._columns.setdefault((value.text, pg_type), f"groups.c{len(self._columns) + 1}")

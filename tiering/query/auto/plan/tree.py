@@ -60,6 +60,17 @@ _FEATURES = {
     "functions": "a function in FROM",
     "row_typeid": "a row value",
 }
+_CONSTRUCTS = {
+    "AGGREF": "this form of an aggregate",
+    "ARRAYEXPR": "an array",
+    "COERCETODOMAIN": "a cast to a domain",
+    "COERCEVIAIO": "a cast to or from text",
+    "COLLATEEXPR": "COLLATE",
+    "QUERY": "a clause",
+    "ROWCOMPAREEXPR": "a comparison of rows",
+    "SUBLINK": "this form of a subquery",
+    "SUBSCRIPTINGREF": "a subscript",
+}
 _BOOLEAN = "16"
 
 
@@ -115,8 +126,7 @@ def require_understood(query: PgNode) -> None:
 
 def describe_node(node: PgNode) -> str:
     """Name a kind of expression for a message."""
-    names = {"COERCEVIAIO": "a cast to or from text", "ARRAYEXPR": "an array", "COLLATEEXPR": "COLLATE"}
-    return names.get(node[TAG], f"the SQL construct {node[TAG].capitalize()}")
+    return _CONSTRUCTS.get(node[TAG], "an expression")
 
 
 def type_of(node: PgNode) -> str:

@@ -51,9 +51,14 @@ _VOLATILE_FUNCTIONS = rf"""
         UNION SELECT refobjid FROM views JOIN pg_rewrite r ON ev_class = views.oid
               JOIN pg_depend ON (classid, objid, refclassid) = ('pg_rewrite'::regclass, r.oid, 'pg_class'::regclass)
               JOIN pg_class c ON c.oid = refobjid AND relkind = 'v'),
+    trees (tree) AS (SELECT ev_action::text FROM views JOIN pg_rewrite ON ev_class = views.oid),
+    domains (oid) AS (
+        SELECT found[1]::oid FROM trees, regexp_matches(tree, ':resulttype (\d+)', 'g') found
+        UNION SELECT typbasetype FROM domains JOIN pg_type USING (oid)),
+    checks (tree) AS (SELECT conbin::text FROM pg_constraint JOIN domains ON contypid = domains.oid AND contypid <> 0),
     called (oid) AS (
-        SELECT DISTINCT found[1]::oid FROM views JOIN pg_rewrite ON ev_class = views.oid,
-        regexp_matches(ev_action::text, ':(?:funcid|opfuncid|aggfnoid|winfnoid) (\d+)', 'g') found)
+        SELECT DISTINCT found[1]::oid FROM (TABLE trees UNION ALL TABLE checks) t,
+        regexp_matches(tree, ':(?:funcid|opfuncid|aggfnoid|winfnoid) (\d+)', 'g') found)
     SELECT DISTINCT proname FROM called LEFT JOIN pg_aggregate ON aggfnoid = called.oid
     JOIN pg_proc p ON p.oid = ANY (ARRAY[called.oid, aggtransfn::oid, aggfinalfn::oid])
     WHERE provolatile = 'v' AND NOT (pronamespace = 'pg_catalog'::regnamespace AND proname ~ '^({_HARMLESS})$')"""
@@ -118,7 +123,7 @@ class Analysis:
     duckdb_only_names: frozenset[str]
 
     def list_volatile_functions(self) -> list[str]:
-        """List the functions that the statement calls, also through views, and that may have side effects."""
+        """List the VOLATILE functions that the statement calls, also through views and the checks of domains."""
         return [name for (name,) in fetch(self.session.connection, _VOLATILE_FUNCTIONS)]
 
     def find_duckdb_only_source(self) -> str | None:
