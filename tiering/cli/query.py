@@ -39,6 +39,7 @@ TEMP_HELP = "If PostgreSQL runs the statement, create at most this many MB of te
 
 
 def query(
+    context: typer.Context,
     statement: Annotated[
         str,
         typer.Argument(metavar="SQL", help="The SELECT statement to run. Pass `-` to read the statement from stdin."),
@@ -57,7 +58,7 @@ def query(
         ),
     ] = False,
     bom: Annotated[bool, typer.Option("--bom", help="Start CSV and TSV with a byte order mark, for Excel.")] = False,
-    engine: Annotated[QueryEngine | None, typer.Option(help=ENGINE_HELP)] = None,
+    engine: Annotated[QueryEngine, typer.Option(help=ENGINE_HELP, show_default=False)] = QueryEngine.DUCKDB,
     temp_mb_max: Annotated[int, typer.Option("--max-temp-mb", min=1, help=TEMP_HELP)] = 1024,
     as_json: Json = False,
 ) -> None:
@@ -87,7 +88,8 @@ def query(
     form = _choose_export_format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
     with open_current_stores() as stores, open_spool(stores.scratch_dir) as spool:
-        engine = engine or stores.policies.defaults.query_engine
+        if (source := context.get_parameter_source("engine")) and source.name == "DEFAULT":
+            engine = stores.policies.defaults.query_engine
         answer, warnings = _run_query(stores, text, engine, memory, temp_mb_max, spool if form else None)
         result = answer.rows
         words = set(re.findall(r"[\w$]+", text.lower()))
