@@ -110,7 +110,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
 def _measure_peak_mb(site: ReportingInstallation, statement: str) -> float:
     with site.entered():
         words = [sys.executable, "-c", PEAK_OF_COMMAND, "query", "--engine", "auto", statement]
-        output = subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout
+        output = subprocess.run(words, capture_output=True, text=True, check=True).stdout
     return int(output.split()[-1]) / 1024
 
 

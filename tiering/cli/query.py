@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering.cli import output, project
-from tiering.cli.common import Json, parse_time_option
+from tiering.cli.common import Json, is_option_given, parse_time_option
 from tiering.context import open_current_stores
 from tiering.model.defaults import QueryEngine
 from tiering.model.text import plural
@@ -88,7 +88,7 @@ def query(
     form = _choose_export_format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
     with open_current_stores() as stores, open_spool(stores.scratch_dir) as spool:
-        if (source := context.get_parameter_source("engine")) and source.name == "DEFAULT":
+        if not is_option_given(context, "engine"):
             engine = stores.policies.defaults.query_engine
         answer, warnings = _run_query(stores, text, engine, memory, temp_mb_max, spool if form else None)
         result = answer.rows

@@ -22,6 +22,10 @@ IN_POSTGRES = (
 )
 IN_DUCKDB = (
     "SELECT * FROM mixed ORDER BY id",
+    "SELECT id FROM mixed WHERE short IN ('a', 'b ') OR short NOT IN ('', 'A', 'ab', '9') ORDER BY id",
+    "SELECT id, EXISTS (SELECT * FROM mixed WHERE id = l.id * 9), EXISTS (SELECT max(id) FROM mixed WHERE id < 0), "
+    "EXISTS (SELECT DISTINCT a_bool FROM mixed OFFSET 3), EXISTS (SELECT id FROM mixed GROUP BY 1 ORDER BY 1 OFFSET 9) "
+    "FROM labels l ORDER BY id",
     "SELECT id FROM mixed ORDER BY id OFFSET 230",
     "SELECT id FROM mixed ORDER BY id OFFSET 3 FETCH FIRST 2 ROWS ONLY",
     "SELECT m.at, m.by, at + 1 AS at FROM mixed m ORDER BY id",

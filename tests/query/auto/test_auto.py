@@ -107,7 +107,8 @@ def test_a_statement_that_only_duckdb_understands_runs_there_with_a_warning(site
         "SELECT id FROM mixed WHERE date_trunc('month', created_at) = '2025-05-01' AND a_numeric > 1",
         "SELECT id FROM mixed ORDER BY created_at DESC LIMIT 3",
         "SELECT max(created_at) FROM mixed",
-        "SELECT a_int8 FROM mixed WHERE id IN (7, 9)",
+        "SELECT a_int8 FROM mixed WHERE id IN (7, 9) AND short IN ('a', 'b')",
+        "SELECT id FROM labels WHERE id > 3 AND EXISTS (SELECT * FROM mixed WHERE mixed.id = labels.id)",
     ],
 )
 @pytest.mark.parametrize("zone", ["UTC", "Asia/Shanghai"])

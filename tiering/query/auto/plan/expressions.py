@@ -26,6 +26,8 @@ TEXT_LENGTH_MAX = 200_000
 _BOOLEAN_TESTS = ("TRUE", "NOT TRUE", "FALSE", "NOT FALSE", "NULL", "NOT NULL")
 _EXISTS = "0"
 _ANY = "2"
+_TEXT = "25"
+_VARCHAR = "1043"
 
 
 class QueryScope(Protocol):
@@ -110,19 +112,19 @@ class ExpressionTranslator:
             case "DISTINCTEXPR":
                 left, right = self._require_equality(node, self._translate_all(node["args"]))
                 return f"({left.text} IS DISTINCT FROM {right.text})"
-            case "SCALARARRAYOPEXPR" if node["args"][1][TAG] == "ARRAYEXPR":
+            case "SCALARARRAYOPEXPR" if _without_relabeling(node["args"][1])[TAG] == "ARRAYEXPR":
                 return self._in_list(node)
             case "SCALARARRAYOPEXPR":
                 raise Unlisted("a comparison with an array")
             case "SUBLINK" if node["subLinkType"] == _EXISTS:
-                return f"EXISTS ({self.scope.subquery(node['subselect'])[0]})"
+                return f"EXISTS ({self.scope.subquery(_without_columns(node['subselect']))[0]})"
             case "SUBLINK" if node["subLinkType"] == _ANY:
                 return self._in_subquery(node)
         raise Unlisted(describe_node(node))
 
     def _in_list(self, node: PgNode) -> str:
         value = self.translate(node["args"][0])
-        elements = self._translate_all(node["args"][1]["elements"])
+        elements = self._translate_all(_without_relabeling(node["args"][1])["elements"])
         is_in = node["useOr"] == "true"
         if not elements:
             raise Unlisted("an empty array")
@@ -276,6 +278,23 @@ class ExpressionTranslator:
             self.require_comparable(arguments[0], node["inputcollid"], "order")
         texts, scale = unify(arguments, result_type)
         return Sql(f"{function}({', '.join(texts)})", result_type, scale)
+
+
+def _without_relabeling(array: PgNode) -> PgNode:
+    """Remove the cast from `varchar[]` to `text[]` that PostgreSQL adds to a list after IN."""
+    if array[TAG] != "ARRAYCOERCEEXPR":
+        return array
+    element = array["elemexpr"]
+    is_relabeled = element[TAG] == "RELABELTYPE" and element["arg"][TAG] == "CASETESTEXPR"
+    is_text = is_relabeled and (type_of(element["arg"]), type_of(element)) == (_VARCHAR, _TEXT)
+    return dict(array["arg"]) if is_text else array
+
+
+def _without_columns(query: PgNode) -> PgNode:
+    """Hide the columns of `EXISTS (SELECT * …)`, so that they are not fetched, unless they decide its rows."""
+    if query["hasAggs"] == "true" or query["havingQual"] or query["distinctClause"] or query["setOperations"]:
+        return query
+    return query | {"targetList": [entry | {"resjunk": "true"} for entry in query["targetList"] or ()]}
 
 
 def unify(values: Sequence[Sql], result_type: str) -> tuple[list[str], int | None]:

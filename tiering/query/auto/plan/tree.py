@@ -26,22 +26,22 @@ _COLLATION_FIELDS = (
     "resultcollid", "minmaxcollid", "paramcollid", "collation",
 )  # fmt: skip
 _TRANSLATED_FIELDS = """
-    rtable jointree targetList cteList groupClause havingQual windowClause distinctClause sortClause limitOffset
-    limitCount setOperations rtekind relid inh subquery ctename ctequery ctelevelsup joinaliasvars groupexprs
-    fromlist quals jointype larg rarg rtindex op all expr ressortgroupref resjunk tleSortGroupRef sortop nulls_first
-    partitionClause orderClause frameOptions startOffset endOffset winref varno varattno vartypmod varlevelsup
-    constisnull constvalue funcid opno opfuncid aggfnoid winfnoid inputcollid args arg aggfilter aggdistinct boolop
-    nulltesttype booltesttype useOr elements result defresult subLinkType testexpr subselect"""
+    elemexpr rtable jointree targetList cteList groupClause havingQual windowClause distinctClause sortClause
+    limitOffset limitCount setOperations rtekind relid inh subquery ctename ctequery ctelevelsup joinaliasvars
+    groupexprs fromlist quals jointype larg rarg rtindex op all expr ressortgroupref resjunk tleSortGroupRef sortop
+    nulls_first partitionClause orderClause frameOptions startOffset endOffset winref varno varattno vartypmod
+    varlevelsup constisnull constvalue funcid opno opfuncid aggfnoid winfnoid inputcollid args arg aggfilter
+    aggdistinct boolop nulltesttype booltesttype useOr elements result defresult subLinkType testexpr subselect"""
 _DESCRIPTIVE_FIELDS = """
-    commandType canSetTag hasAggs hasWindowFuncs hasSubLinks hasGroupRTE rteperminfos perminfoindex requiredPerms
-    checkAsUser selectedCols insertedCols updatedCols extraUpdatedCols rellockmode inFromCl alias eref aliasname
-    colnames join_using_alias isNatural usingClause joinmergedcols joinleftcols joinrightcols aliascolnames
-    ctematerialized cterefcount ctecolnames ctecoltypes ctecoltypmods ctecolcollations coltypes coltypmods
-    colcollations colTypes colTypmods colCollations groupClauses resname resorigtbl resorigcol eqop reverse_sort
-    hashable name refname copiedOrder inRangeAsc varnullingrels varnosyn varattnosyn consttypmod constlen constbyval
-    funcformat relabelformat resulttypmod aggargtypes aggstar aggkind aggtranstype winstar winagg array_typeid
-    array_collid element_typeid operName paramkind paramtypmod typeMod location stmt_location stmt_len relkind resno
-    paramid typmod"""
+    coerceformat commandType canSetTag hasAggs hasWindowFuncs hasSubLinks hasGroupRTE rteperminfos perminfoindex
+    requiredPerms checkAsUser selectedCols insertedCols updatedCols extraUpdatedCols rellockmode inFromCl alias eref
+    aliasname colnames join_using_alias isNatural usingClause joinmergedcols joinleftcols joinrightcols
+    aliascolnames ctematerialized cterefcount ctecolnames ctecoltypes ctecoltypmods ctecolcollations coltypes
+    coltypmods colcollations colTypes colTypmods colCollations groupClauses resname resorigtbl resorigcol eqop
+    reverse_sort hashable name refname copiedOrder inRangeAsc varnullingrels varnosyn varattnosyn consttypmod
+    constlen constbyval funcformat relabelformat resulttypmod aggargtypes aggstar aggkind aggtranstype winstar
+    winagg array_typeid array_collid element_typeid operName paramkind paramtypmod typeMod location stmt_location
+    stmt_len relkind resno paramid typmod"""
 """Fields that repeat what the others say, or that do not affect the result."""
 _UNDERSTOOD = frozenset(
     {TAG, *_TYPE_FIELDS, *_COLLATION_FIELDS, *_TRANSLATED_FIELDS.split(), *_DESCRIPTIVE_FIELDS.split()}
