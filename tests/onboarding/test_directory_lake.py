@@ -390,6 +390,12 @@ def test_a_move_stops_if_its_target_is_replaced_between_two_passes(site, tmp_pat
     assert [stat.key for stat in target.list()] == ["theirs"]
 
 
+def test_a_move_accepts_a_relative_path(site):
+    site.ok("lake", "move", "lake2")
+    assert site.lake == site.directory / "lake2"
+    site.assert_complete()
+
+
 def test_what_is_erased_during_a_move_does_not_reach_the_target(site, tmp_path):
     target = LakeDirectory(tmp_path / "new lake")
     remaining = [len([stat for stat in LakeDirectory(site.lake).list() if not stat.key.startswith("_owner/")])]

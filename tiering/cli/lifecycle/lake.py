@@ -63,7 +63,7 @@ def init(
 
 @lake_app.command("move")
 def move(
-    target: Annotated[str, typer.Argument(help="The new location: s3://bucket/prefix, or an absolute path.")],
+    target: Annotated[str, typer.Argument(help="The new location: s3://bucket/prefix, or a directory.")],
     as_json: Json = False,
 ) -> None:
     """Move the lake from its directory to a bucket or another directory.
@@ -83,6 +83,8 @@ def move(
     from tiering.settings import ENV_FILE, load_settings, read_variables, with_lake
     from tiering.stores.opening import open_stores
 
+    if target and "://" not in target:
+        target = str(Path(target).absolute())
     new_settings = with_lake(load_settings(), target)
     document: dict[str, object] = {"lake": target}
     with open_current_stores() as stores, open_stores(new_settings, stores.policies) as new_stores:
