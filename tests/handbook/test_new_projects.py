@@ -1,6 +1,7 @@
 """The pages that begin in an empty directory print what they show."""
 
 import pytest
+from dotenv import dotenv_values
 from pymongo import MongoClient
 
 from tests.handbook.shop import EXAMPLE_URL, VAULT, open_shop
@@ -89,3 +90,17 @@ def test_the_commands_for_going_to_production_work(fresh_settings):
             shell.follow("../handbook/monitoring", heading)
         shell.follow(page, "4. Start at boot")
         assert shop.sql("SELECT count(*) FROM orders") == [(1464,)]
+
+
+def test_up_saves_an_exported_url_so_that_a_new_terminal_finds_the_moved_rows():
+    with open_shop() as shop:
+        shop.create_tables()
+        shop.shell.run(f"export TIERING_HOT_PG_URL={shop.url}")
+        shop.shell.run("tiering init orders --older-than 6mo")
+        assert not (shop.directory / ".env").exists()
+        shop.shell.run("tiering up")
+        assert dotenv_values(shop.directory / ".env")["TIERING_HOT_PG_URL"] == shop.url
+        new_terminal = Shell(shop.directory, prepared=False)
+        new_terminal.run("tiering run --yes")
+        assert shop.sql("SELECT count(*) FROM orders") == [(1464,)]
+        assert new_terminal.run("tiering query 'SELECT count(*) FROM orders' --json").json["rows"] == [[2904]]

@@ -69,7 +69,7 @@ def look_at_the_moved_rows(shop):
     shop.follow("../handbook/your-application", "Your SQL no longer finds moved rows")
     shop.follow("../handbook/how-it-works", "See where your rows are", "When something goes wrong")
     shop.follow("../handbook/queries", "Run a query", "Writing a file", "Make a query fast")
-    shop.follow("../handbook/queries", "Differences from PostgreSQL")
+    shop.follow("../handbook/queries", "The same answer as PostgreSQL")
 
 
 @follows("../handbook/psql")

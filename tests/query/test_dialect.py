@@ -54,8 +54,8 @@ def test_tpch_is_answered_as_by_postgresql(site):
     comparison, warned = compare(site, TPCH.queries())
     assert len(comparison.equal) == 22
     with_quotients = {"q1", "q8", "q14", "q17", "q22"}
-    with_years_or_padding = {"q7", "q9", "q12", "q19"}
-    assert warned == with_quotients | with_years_or_padding
+    with_years = {"q7", "q9"}
+    assert warned == with_quotients | with_years
 
 
 def test_auto_answers_every_report_as_postgresql_does(site):

@@ -191,6 +191,8 @@ def test_plain_numeric_and_enums_are_compared_by_value(site):
         "columns": ["max(notional)", "min(notional)", "max(rating)"],
         "rows": [["100.25", "9.5", "high"]],
         "row_count": 1,
+        "engine": "duckdb",
+        "engine_reason": "this engine was chosen",
     }
 
 

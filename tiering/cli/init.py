@@ -104,7 +104,7 @@ def init(
     Examples:
         tiering init orders --older-than 90d
         tiering init --older-than 1y
-        tiering init public.orders --older-than 6mo --time-column placed_at --out orders.yaml
+        tiering init public.orders --older-than 6mo --time-column placed_at
         tiering init orders --add-to policies.yaml
     """
     from tiering.cli.database_urls import find_database_urls

@@ -42,7 +42,8 @@ def run(site, statement, *options):
 def test_the_command_gives_postgresqls_answer(site):
     site.add_bars(days_ago(0), 7)
     ran = run(site, "SELECT count(*) / 2 AS half FROM market_bars WHERE symbol ~ '^S'; -- a comment", "--json")
-    assert ran.json == {"columns": ["half"], "rows": [[3]], "row_count": 1}
+    engine = {"engine": "postgres", "engine_reason": "this engine was chosen"}
+    assert ran.json == {"columns": ["half"], "rows": [[3]], "row_count": 1, **engine}
     assert run(site, "SELECT count(*) FROM hot.market_bars_late").code == 2
 
 

@@ -61,9 +61,9 @@ def _describe_recorded_lake() -> str:
         location = read_lake_location(connection)
     hint = "Run the command in the project directory that has the installation's `.env`"
     if not location:
-        return f"{hint}, or set {LAKE}."
+        return f"{hint}, or set {LAKE} or TIERING_S3_URL."
     if not location.startswith("/"):
-        return f"{hint}, or set the variables for its lake, which is in {location}."
+        return f"{hint}, or set {LAKE} or TIERING_S3_URL for its lake, which is in {location}."
     if Path(location).exists():
         return f"{hint}, or add the line {LAKE}={location} to `.env`."
     return (

@@ -66,7 +66,7 @@ def move(
     target: Annotated[str, typer.Argument(help="The new location: s3://bucket/prefix, or a directory.")],
     as_json: Json = False,
 ) -> None:
-    """Move the lake from its directory to a bucket or another directory.
+    """Move the lake from a directory to a bucket or directory.
 
     The command copies and verifies every file, writes the new TIERING_LAKE to `.env`, and updates Tiering's records.
     The target must be empty. The old files stay until you delete them. If the command is interrupted, run it again. See
