@@ -217,7 +217,7 @@ def test_settings_errors_name_the_variable_and_hide_secrets(module_settings: Set
     good = environment(module_settings)
     missing = {name: value for name, value in good.items() if name != "TIERING_S3_URL"}
     done = run_in_process(missing, tmp_path, "plan")
-    assert (done.returncode, "TIERING_S3_URL" in done.stderr) == (2, True)
+    assert (done.returncode, "TIERING_S3_URL" in done.stderr) == (2, True), done.stderr
 
     wrong = good | {"TIERING_WARM_PG_URL": "postgresql://nobody:hunter2@127.0.0.1:1/x"}
     done = call(wrong, tmp_path, "plan")

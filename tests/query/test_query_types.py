@@ -187,7 +187,10 @@ def test_plain_numeric_and_enums_are_compared_by_value(site):
              ('TXT', 'a', '1d', '2024-06-11Z', 9.5, 'medium'), ('TXT', 'b', '1d', '2024-06-11Z', 100.25, 'high')"""
     )
     statement = "SELECT max(notional), min(notional), max(rating) FROM technical_indicators WHERE symbol='TXT'"
-    assert site.ok("query", statement, "--json").json == {
+    answer = site.ok("query", statement, "--json").json
+    [warning] = answer.pop("warnings")
+    assert "max(anyenum)" in warning
+    assert answer == {
         "columns": ["max(notional)", "min(notional)", "max(rating)"],
         "rows": [["100.25", "9.5", "high"]],
         "row_count": 1,

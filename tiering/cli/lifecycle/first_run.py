@@ -22,8 +22,8 @@ OFFERED_LAKE = "lake"
 
 
 def has_store() -> bool:
-    """Return whether the settings say where the lake is."""
-    return project.has_variable(LAKE) or project.has_variable("TIERING_S3_URL")
+    """Return whether the settings name a lake. Whoever has set a bucket or an S3 key does not mean a directory."""
+    return any(map(project.has_variable, (LAKE, "TIERING_S3_URL", "TIERING_LAKE_BUCKET", "TIERING_S3_ACCESS_KEY")))
 
 
 def offer_lake() -> Path | None:
