@@ -1,4 +1,4 @@
-"""Wheel build step that adds the library to `tiering-client`, without the command line, which the client lacks."""
+"""Wheel build step that adds the library to `tiering-client`, without the command line and its operations packages."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-LEFT_OUT = ("cli", "__pycache__")
+LEFT_OUT = ("cli", "monitor", "regions", "scaling", "__pycache__")
 
 
 class AddLibrary(BuildHookInterface):
