@@ -217,7 +217,7 @@ engines: $(TEST_STAMP) ## run the tests that need PostgreSQL 14 to 17, PostGIS, 
 	$(PY) -m pytest -q -n 2 --strict-skips=engines tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
 	  tests/flows/test_pgbackrest.py tests/backup/mongo/test_old_oplog.py tests/tradingagents/test_pitr.py \
 	  tests/recovery/test_logical_backups.py::test_a_lost_server_is_drilled_and_recovered_with_every_row \
-	  tests/matrix/test_journeys.py tests/query/test_readable_tables.py::test_postgis_is_read_and_moved_back_unchanged \
+	  tests/matrix/test_journeys.py tests/query/auto/test_tree.py tests/query/test_readable_tables.py::test_postgis_is_read_and_moved_back_unchanged \
 	  tests/backup/test_older_postgres.py::test_{a_backup_is_proven_and_restored_to_the_row,incremental_backup_is_refused_where_the_server_cannot_take_one} \
 	  tests/lifecycle/rows/test_space.py::test_pg_repack_{is_used_where_installed_and_is_no_migration,outlasts_the_owners_timeouts_but_not_an_endless_transaction} \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py

@@ -1,5 +1,6 @@
 """The parse tree is not a public interface of PostgreSQL, so each of its fields and each version is checked."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -7,7 +8,8 @@ from pydantic import SecretStr
 
 from tests.query.auto.sites import open_site
 from tests.query.auto.statements import IN_DUCKDB, IN_POSTGRES, WITH_A_LAST_STEP
-from tests.support.servers.older_postgres import MAJORS, older_postgres
+from tests.support.servers.older_postgres import older_postgres
+from tests.support.servers.stock_postgres import find_fetched
 from tiering.model.defaults import QueryEngine
 from tiering.query.auto.plan import tree
 
@@ -21,9 +23,10 @@ def test_every_field_that_counts_as_translated_is_read():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("major", MAJORS)
+@pytest.mark.skipif(not shutil.which("postgres-14"), reason="run `make engines`")
+@pytest.mark.parametrize("major", [14, 15, 16, 17])
 def test_an_older_server_gets_the_same_engines_and_results(major, fresh_settings, tmp_path):
-    with older_postgres(major) as url:
+    with older_postgres(major, programs=find_fetched(major)) as url:
         database = SecretStr(url("shop"))
         with open_site(
             fresh_settings.model_copy(update={"hot_pg_url": database, "warm_pg_url": database}), tmp_path
