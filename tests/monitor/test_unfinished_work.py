@@ -1,5 +1,6 @@
 """Work that stopped halfway is reported everywhere until its advice has been followed, and running work is not."""
 
+import re
 import subprocess
 import sys
 import threading
@@ -9,7 +10,7 @@ from contextlib import closing, contextmanager
 import psycopg2
 import pytest
 
-from tests.corrections.notes import DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
+from tests.corrections.notes import COLD, DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
 from tests.corrections.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
 from tests.hints.following import follow, refusal_of
 from tests.lifecycle.saved_stores import SavedStores
@@ -201,6 +202,135 @@ def test_a_killed_conversion_is_reported_until_it_is_finished(orders):
     [finish] = list_commands(require_reported(orders, "conversion"))
     orders.ok(*finish)
 
+    require_settled(orders)
+
+
+def delete_anna(orders):
+    return "undo", "--delete", str(orders.ok(*DELETE, "--json").json["number"])
+
+
+def halve_totals(orders):
+    return "undo", "--update", str(orders.ok(*UPDATE, "--json").json["number"])
+
+
+def run_too_early(orders, transition, stages):
+    """Run a transition under a mistaken policy, in which the warm unit is old enough for these stages."""
+    policy = orders.policy_file.read_text()
+    orders.policy_file.write_text(re.sub(rf"({stages}): \w+", rf"\1: {WARM - 2}d", policy))
+    orders.move("orders", transition, at=TODAY)
+    orders.policy_file.write_text(policy)
+
+
+def expire_by_mistake(orders):
+    run_too_early(orders, "expire", "compression|warm_to_cold|retention")
+    assert orders.count("orders") == 2
+    return "undo", "orders", "--expired"
+
+
+def regret_all_moves(orders):
+    run_too_early(orders, "warm-to-cold", "compression|warm_to_cold")
+    return "undo", "orders", "--since", "2020-01-01T08:00+08:00"
+
+
+@pytest.mark.parametrize("interrupt", [kill, fail])
+@pytest.mark.parametrize(
+    ("prepare", "kind"),
+    [
+        (delete_anna, "undo_delete"),
+        (halve_totals, "undo"),
+        (expire_by_mistake, "undo_expiry"),
+        (regret_all_moves, "undo_move"),
+    ],
+)
+def test_an_interrupted_undo_is_reported_until_it_is_run_again(orders, prepare, kind, interrupt):
+    interrupt(orders, prepare(orders))
+
+    [finish] = list_commands(require_reported(orders, kind))
+    orders.ok(*finish)
+
+    require_settled(orders)
+
+
+@pytest.mark.parametrize("prepare", [delete_anna, expire_by_mistake])
+def test_an_undo_that_is_refused_as_a_whole_is_not_unfinished(orders, prepare):
+    words = prepare(orders)
+    fail(orders, words, "NEW.action = 'undo'")
+    assert list_unfinished(orders) == []
+
+    fail(orders, ("erase", "--user", "bert", "--reason", "a request"), f"{AT_THE_WARM_UNIT} OR NEW.action = 'erase'")
+    assert "an erasure is unfinished" in orders.refused(*words)
+    assert [work["kind"] for work in list_unfinished(orders)] == ["erasure"]
+
+
+def test_an_interrupted_undo_of_a_delete_stays_reported_until_its_last_unit_is_back(orders):
+    words = delete_anna(orders)
+    fail(orders, words)
+    fail(orders, words)
+    assert [work["kind"] for work in list_unfinished(orders)] == ["undo_delete"]
+
+    orders.ok("undo", unit_of("orders", WARM))
+
+    require_settled(orders)
+
+
+def test_finishing_the_undo_of_a_family_unit_undoes_no_earlier_move(fresh_settings, tmp_path):
+    orders = Orders.at(without_mongo(fresh_settings), tmp_path, more_datasets=ITEMS_ENTRY)
+    orders.fill(ITEMS)
+    orders.sql("INSERT INTO items SELECT id, id, ts FROM orders")
+    orders.move_all()
+    kill(orders, ("undo", unit_of("orders", COLD)), "NEW.action = 'undo' AND NEW.dataset = 'orders'")
+
+    [finish] = list_commands(warnings_of(orders, "items"))
+    orders.ok(*finish)
+
+    assert orders.sql(f"SELECT tier FROM tiering.unit WHERE begin_at <= '{time_of(COLD)}'") == [("warm",), ("warm",)]
+    require_settled(orders)
+
+
+@pytest.mark.parametrize(("way_out", "row_count"), [(0, 0), (1, 4)], ids=["finish", "abandon"])
+def test_a_killed_discard_is_reported_until_it_is_finished_or_abandoned(orders, way_out, row_count):
+    orders.sql("DROP TABLE orders CASCADE")
+    kill(orders, ("discard", "orders", "--reason", "unused"))
+
+    [work] = list_unfinished(orders)
+    orders.ok(*list_commands(work["remedy"], REASON="unused")[way_out])
+
+    assert (list_unfinished(orders), orders.count("orders")) == ([], row_count)
+
+
+@pytest.mark.parametrize("way_out", ["finish", "abandon"])
+@pytest.mark.parametrize("words", [UNTIER, ("convert", "orders", "--set", "total = total + 1")], ids=lambda w: w[0])
+def test_convert_and_untier_wait_for_an_unfinished_update(orders, words, way_out):
+    fail(orders, UPDATE)
+    rows = orders.rows("orders")
+
+    refusal = orders.refused(*words)
+
+    assert (orders.rows("orders"), orders.sql("SELECT count(*) FROM orders")) == (rows, [(2,)])
+    if way_out == "finish":
+        orders.ok(*UPDATE)
+        orders.sql("UPDATE plain SET total = total / 2")
+    else:
+        orders.ok(*list_commands(refusal)[0])
+    if words != UNTIER:
+        orders.both("UPDATE {} SET total = total + 1")
+    orders.ok(*words)
+    require_settled(orders)
+
+
+def test_a_migration_during_an_unfinished_update_is_converted_with_a_warning(orders, caplog):
+    """The update can be neither finished nor undone before the conversion, so a refusal would be a dead end."""
+    fail(orders, UPDATE)
+    orders.both("ALTER TABLE {} ALTER status TYPE text USING upper(status)")
+    [work] = list_unfinished(orders)
+    [abandon] = list_commands(work["remedy"])
+    assert "tiering convert" in orders.refused(*abandon)
+
+    converted = orders.ok("convert", "orders", "--set", "status = upper(status)")
+
+    assert f"update {work['number']}" in converted.err + caplog.text
+    orders.ok(*UPDATE)
+    orders.sql("UPDATE plain SET total = total / 2")
     require_settled(orders)
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 from tiering import errors
 from tiering.context import select_datasets
+from tiering.corrections.plan import unit_name
 from tiering.corrections.undo import list_deletes, undo_deletes
+from tiering.corrections.unfinished_undo import RunningUndo, running_undo
 from tiering.corrections.updates.api import list_update_trash
 from tiering.corrections.updates.undo import abandon_update, list_updates, undo_update
 from tiering.lifecycle import (
@@ -21,6 +24,7 @@ from tiering.lifecycle import (
     undo_moves,
 )
 from tiering.lifecycle.integrity import warn_if_diverged
+from tiering.lifecycle.maintenance import close_discards
 from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, Transition, Unit
 from tiering.model.unfinished import WorkKind
@@ -54,6 +58,22 @@ class UndoSelection:
         has_number = self.delete_number is not None or self.update_number is not None
         return not (self.unit or self.only_expiries or self.since or has_number)
 
+    @property
+    def arguments(self) -> str:
+        """The arguments of `tiering undo` that make this selection."""
+        words = []
+        if self.unit or self.dataset:
+            words.append(unit_name(self.unit) if self.unit else str(self.dataset))
+        if self.only_expiries:
+            words.append("--expired")
+        if self.since:
+            words += ["--since", self.since.astimezone(UTC).isoformat()]
+        if self.delete_number is not None:
+            words += ["--delete", str(self.delete_number)]
+        if self.update_number is not None:
+            words += ["--update", str(self.update_number)]
+        return shlex.join(words)
+
     def includes(self, move: UndoableMove) -> bool:
         """Return whether a move, delete or update passes the filters."""
         if self.only_expiries and move.transition is not Transition.EXPIRE:
@@ -79,27 +99,43 @@ def undo_selected(
     Raises:
         NotFound: There is nothing to undo for the selected time range, delete or update.
     """
+    datasets = select_datasets(stores.policies, selection.dataset)
+    results: list[UndoableMove] = []
+    cancelled_count = 0
+    with running_undo(stores, {dataset.root.name for dataset in datasets}, selection.arguments) as undo:
+        selected_moves = _select_remaining_moves(stores, selection, undo, now, actor)
+        # Children first: their rows return to the table with their parent's.
+        for dataset in reversed(datasets):
+            moves = [move for move in selected_moves if move.unit.startswith(f"{dataset.name}/")]
+            if moves and (selection.since or not all(move.update for move in moves)):  # an update has its own record
+                undo.begin(dataset.root, selected_moves, is_one_unit=selection.unit is not None)
+            while moves:
+                outcomes = _undo_round(undo, dataset, moves, now, actor, reason, progress_bar, selection.suppress)
+                results += outcomes
+                moves = _select_earlier_moves(stores, dataset, selection, outcomes, now) if selection.since else []
+            if selection.only_expiries:
+                cancelled_count += cancel_expiries(stores, dataset, now, actor, reason)
+    if selection.only_expiries and not undo.has_failures:
+        close_discards(stores, datasets)
+    _close_undone_work(stores, selection, actor, results)
+    return results, cancelled_count
+
+
+def _select_remaining_moves(
+    stores: Stores, selection: UndoSelection, undo: RunningUndo, now: datetime, actor: str
+) -> list[UndoableMove]:
     try:
-        selected_moves = _select_moves(stores, selection, now)
+        moves = _select_moves(stores, selection, now)
     except errors.NotFound as exc:
         # Otherwise work that changed no row, or whose trash is gone, could never be abandoned.
-        if _close_undone_work(stores, selection, actor):
+        undo.close()
+        if _close_undone_work(stores, selection, actor) or undo.stopped_work:
             hint = f"That command had stopped halfway, and is no longer reported as unfinished. {exc.hint}"
             raise errors.NotFound(exc.operation, exc.subject, exc.cause, hint) from None
         raise
-    results: list[UndoableMove] = []
-    cancelled_count = 0
-    # Children first: their rows return to the table with their parent's.
-    for dataset in reversed(select_datasets(stores.policies, selection.dataset)):
-        moves = [move for move in selected_moves if move.unit.startswith(f"{dataset.name}/")]
-        while moves:
-            outcomes = _undo_round(stores, dataset, moves, now, actor, reason, progress_bar, selection.suppress)
-            results += outcomes
-            moves = _select_earlier_moves(stores, dataset, selection, outcomes, now) if selection.since else []
-        if selection.only_expiries:
-            cancelled_count += cancel_expiries(stores, dataset, now, actor, reason)
-    _close_undone_work(stores, selection, actor, results)
-    return results, cancelled_count
+    # Where the interrupted undo of a time range has succeeded, the last move is now an earlier one, which must stay.
+    move_ids = {move_id for work in undo.stopped_work for move_id in work.move_ids}
+    return [move for move in moves if not move_ids or move.move_id in move_ids]
 
 
 def _close_undone_work(
@@ -113,12 +149,13 @@ def _close_undone_work(
     numbers.discard(None)
     has_closed = False
     for work in list_stopped_work(stores, select_datasets(stores.policies, selection.dataset)) if numbers else ():
-        if work.number not in numbers or work.kind not in (WorkKind.DELETE, WorkKind.UPDATE, WorkKind.UNDO_UPDATE):
+        is_update = work.kind in (WorkKind.UPDATE, WorkKind.UNDO_UPDATE)
+        if work.number not in numbers or not (is_update or work.kind in (WorkKind.DELETE, WorkKind.UNDO_DELETE)):
             continue
         dataset = require_dataset(stores, work.dataset)
         if work.number in _list_standing_numbers(stores, dataset):
             continue
-        if work.kind is not WorkKind.DELETE:
+        if is_update:
             abandon_update(stores, dataset, work.number, actor)
         with stores.warm.transaction("undo", dataset.name) as connection:
             close_work(connection, work)
@@ -177,7 +214,7 @@ def _select_earlier_moves(
 
 
 def _undo_round(
-    stores: Stores,
+    undo: RunningUndo,
     dataset: Dataset,
     entries: Sequence[UndoableMove],
     now: datetime,
@@ -186,17 +223,27 @@ def _undo_round(
     progress_bar: ProgressBar,
     suppress: Sequence[str],
 ) -> list[UndoableMove]:
+    stores = undo.stores
     moves = [entry for entry in entries if entry.delete is None and entry.update is None]
     deletes = [entry for entry in entries if entry.delete is not None]
     outcomes = []
+    had_changes = undo.has_changes
     with progress_bar(f"undo {dataset.name}", len(entries)) as advance:
+
+        def progress(unit: str) -> None:
+            undo.has_changes = True  # assume so until the outcomes are known
+            advance(1, unit)
+
         if moves:
-            outcomes += undo_moves(stores, dataset, moves, now, actor, reason, lambda unit: advance(1, unit))
+            outcomes += undo_moves(stores, dataset, moves, now, actor, reason, progress)
         if deletes:
-            outcomes += undo_deletes(stores, dataset, deletes, now, actor, reason, lambda unit: advance(1, unit))
+            outcomes += undo_deletes(stores, dataset, deletes, now, actor, reason, progress)
         for number in sorted({entry.update for entry in entries if entry.update}, reverse=True):
             units = [entry for entry in entries if entry.update == number]
-            outcomes += undo_update(stores, dataset, units, now, actor, reason, lambda unit: advance(1, unit), suppress)
+            outcomes += undo_update(stores, dataset, units, now, actor, reason, progress, suppress)
+    refused_ids = {entry.move_id for entry in entries if entry.refusal}
+    undo.has_changes = had_changes or any(not outcome.refusal for outcome in outcomes)
+    undo.has_failures |= any(outcome.refusal and outcome.move_id not in refused_ids for outcome in outcomes)
     return outcomes
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 
 from tiering.model import Dataset
-from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.model.unfinished import UNDO_KINDS, UnfinishedWork, WorkKind
 from tiering.stores.ledger.unfinished import read_open_work
 from tiering.stores.opening import Stores
 
-_FAMILY_KINDS = (WorkKind.DELETE, WorkKind.UNTIER)
+_FAMILY_KINDS = (WorkKind.DELETE, WorkKind.UNTIER, WorkKind.DISCARD, *UNDO_KINDS)
 """The operations that are recorded under the topmost parent table, but change its child tables too."""
 
 

@@ -18,6 +18,14 @@ class WorkKind(StrEnum):
     CONVERSION = "conversion"
     ERASURE = "erasure"
     UNTIER = "untier"
+    DISCARD = "discard"
+    UNDO_DELETE = "undo_delete"
+    UNDO_EXPIRY = "undo_expiry"
+    UNDO_MOVE = "undo_move"
+
+
+UNDO_KINDS = (WorkKind.UNDO_DELETE, WorkKind.UNDO_EXPIRY, WorkKind.UNDO_MOVE)
+"""The undos that are identified by their command's arguments. The undo of an update shares the update's record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,10 +34,12 @@ class UnfinishedWork:
 
     Attributes:
         dataset: The dataset that the command named. For an erasure, this is a dataset that contains personal data.
-        number: The ID of the update, delete, conversion or erasure. It is 0 for `tiering untier`.
+        number: The ID of the update, delete, conversion or erasure. It is 0 if the operation has none.
         is_running: Whether a process is still working on it. If not, it was killed or cancelled, or has failed.
         digest: A hash that identifies the condition of a delete.
         begin, end: The date range of `tiering untier`. None means unbounded.
+        arguments: The arguments of `tiering undo` that select the changes.
+        move_ids: The moves that the undo of one time range has selected.
     """
 
     kind: WorkKind
@@ -39,6 +49,8 @@ class UnfinishedWork:
     digest: str = ""
     begin: date | None = None
     end: date | None = None
+    arguments: str = ""
+    move_ids: tuple[int, ...] = ()
 
     @property
     def cause(self) -> str:
@@ -52,6 +64,10 @@ class UnfinishedWork:
             WorkKind.CONVERSION: f"only some moved rows of {name} are converted",
             WorkKind.ERASURE: f"erasure {number} has not finished, so {name} may still have rows of that person",
             WorkKind.UNTIER: f"an untier of {name} stopped halfway, so your application sees only some of its rows",
+            WorkKind.DISCARD: f"a discard of {name} stopped halfway, so only some of its rows may be gone",
+            WorkKind.UNDO_DELETE: f"the undo of a delete from {name} stopped halfway, so only some rows may be back",
+            WorkKind.UNDO_EXPIRY: f"the undo of an expiry of {name} stopped halfway, so only some rows may be back",
+            WorkKind.UNDO_MOVE: f"an undo of {name} stopped halfway, so only some of its changes may be undone",
         }[self.kind]
 
     @property
@@ -59,6 +75,8 @@ class UnfinishedWork:
         """A message that tells the user how to finish the interrupted operation, or how to abandon it if that is
         possible.
         """
+        if self.kind in UNDO_KINDS:
+            return f"To finish it, run `tiering undo {self.arguments}` before the undo window ends."
         bounds = ""
         if self.begin:
             bounds += f" --from {self.begin}"
@@ -79,6 +97,10 @@ class UnfinishedWork:
             WorkKind.ERASURE: (
                 "To finish it, run `tiering erase --user ID --reason REASON` for the same person. "
                 "An erasure cannot be abandoned."
+            ),
+            WorkKind.DISCARD: (
+                f"To finish it, run `tiering discard {self.dataset} --reason REASON`. "
+                f"To abandon it, run `tiering undo {self.dataset} --expired`."
             ),
             WorkKind.UNTIER: (
                 f"To finish it, run `{untier}`. To abandon it, run `{untier} --resume-tiering`. That command "

@@ -27,6 +27,7 @@ class Lock(StrEnum):
 
     # Held for a whole operation, on a connection of their own. A process that holds one takes only later ones, and
     # leases after all of them. A lock that is taken is refused after two seconds, so these cannot deadlock.
+    UNDO = "tiering.undo {}"  # by the command's arguments; it shows that the undo is running
     RECONCILE = "tiering.reconcile"
     REPAIR = "tiering.repair"
     ERASE = "tiering.erase"  # also held by whatever could bring erased rows back

@@ -4,7 +4,7 @@ The expectations are written from the manual. They are not derived from the decl
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from tests.corrections.notes import COLD, DOCUMENTS, HOT, OLDER, TABLE, TODAY, WARM, time_of, unit_of
@@ -20,6 +20,7 @@ from tiering.lifecycle import Operation
 from tiering.lifecycle.compliance.compliance_records import add_compliance_records
 from tiering.lifecycle.integrity.marks import declare_divergence
 from tiering.model.repair import RepairRequest
+from tiering.model.unfinished import WorkKind
 from tiering.repair.api import Repair
 from tiering.repair.tables import TableComparison
 
@@ -208,4 +209,60 @@ CASES = {
     Operation.ADOPT: Case(("adopt", "copy"), frozenset({COPY}), {"adopted": 30}, is_platform=True),
     Operation.TRIM: Case(TRIM, CHANGES, {"trimmed": 13}, is_platform=True),
     Operation.RECALL: Case(("gateway", "recall"), frozenset({COPY}), {"trimmed": 0}, trim, is_platform=True),
+}
+
+NEXT_RUN = "the next run or `reconcile` finishes it, and each time range is whole meanwhile"
+ONE_STEP = "it is one transaction"
+
+# How the user learns that an operation has stopped halfway: from unfinished work of this kind, or why not.
+WHEN_STOPPED = {
+    Operation.MOVE: NEXT_RUN,
+    Operation.EXPIRE: NEXT_RUN,
+    Operation.COMPACT: NEXT_RUN,
+    Operation.SCRUB: NEXT_RUN,
+    Operation.SWEEP: NEXT_RUN,
+    Operation.SHRINK: "it changes no answer",
+    Operation.DELETE: WorkKind.DELETE,
+    Operation.CONVERT: WorkKind.CONVERSION,
+    Operation.UPDATE: WorkKind.UPDATE,
+    Operation.DISCARD: WorkKind.DISCARD,
+    Operation.RESOLVE: "each conflict that is left is still counted",
+    Operation.UNTIER: WorkKind.UNTIER,
+    Operation.RESUME_TIERING: ONE_STEP,
+    Operation.CHANGE_WITHHELD: "the untier that has withheld the rows stays unfinished",
+    Operation.UNDO_MOVE: WorkKind.UNDO_MOVE,
+    Operation.UNDO_EXPIRY: WorkKind.UNDO_EXPIRY,
+    Operation.UNDO_DELETE: WorkKind.UNDO_DELETE,
+    Operation.UNDO_UPDATE: WorkKind.UNDO_UPDATE,
+    Operation.REPAIR: "the table need not be a dataset, so only the audit trail shows it",
+    Operation.ERASE: WorkKind.ERASURE,
+    Operation.FINISH_ERASURES: NEXT_RUN,
+    Operation.REAPPLY_ERASURES: "the stores stay diverged, so queries are refused",
+    Operation.RECONCILE: "the stores stay diverged, so queries are refused",
+    Operation.ADOPT: NEXT_RUN,
+    Operation.TRIM: NEXT_RUN,
+    Operation.RECALL: "the gateway gives the same answers meanwhile",
+}
+
+
+def expire_two_units_and_regret(site):
+    site.edit_policy("retention: 1000y", f"retention: {COLD - 2}d")
+    site.ok("run", "expire", "--dataset", TABLE, *AT)
+    site.edit_policy(f"retention: {COLD - 2}d", "retention: 1000y")
+
+
+def undo_by_number(option):
+    def run(site):
+        [number] = {unit[option] for unit in site.ok("undo", TABLE, "--json").json["units"]} - {None}
+        site.tiering("undo", f"--{option}", number, *AT)
+
+    return run
+
+
+# The undos as commands that take several time ranges, so that they can stop between two of them.
+LONGER_CASES = {
+    Operation.UNDO_MOVE: Case(("undo", TABLE, "--since", "2020-01-01T00:00Z", *AT), RESTORES),
+    Operation.UNDO_EXPIRY: replace(CASES[Operation.UNDO_EXPIRY], prepare=expire_two_units_and_regret),
+    Operation.UNDO_DELETE: replace(CASES[Operation.UNDO_DELETE], run=undo_by_number("delete")),
+    Operation.UNDO_UPDATE: replace(CASES[Operation.UNDO_UPDATE], run=undo_by_number("update")),
 }

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.cli.reference import is_runnable, walk
-from tests.lifecycle.operations.cases import CASES
+from tests.lifecycle.operations.cases import CASES, WHEN_STOPPED
 from tests.support.sources import PRODUCT, ROOT, Source, sources
 from tiering.lifecycle import Operation
+from tiering.model.unfinished import WorkKind
 from tiering.stores.advisory_locks import LAKE_CATALOG_KEY, LEASE_SPACE, Lock
 
 # Operation → the commands and the flows that begin it.
@@ -82,6 +83,7 @@ OWN_CALLS = {
     "lifecycle/stores/stage_tables.py": "a lost reservation restarts one copy, not the operation",
     "corrections/api.py": "makes up for a delete that was killed before it invalidated the cache",
     "corrections/unfinished.py": "its lock excludes nothing, and only shows that a delete is running",
+    "corrections/unfinished_undo.py": "its lock shows that an undo of several steps is running",
     "corrections/updates/api.py": "the cache must precede the last commit, after which the command is refused",
     "erasure/rounds.py": "the marks and the cache must precede the certificate",
     "repair/api.py": "refuses before the side copy is restored, which takes long",
@@ -146,6 +148,11 @@ def test_every_operation_is_begun_somewhere_and_has_a_case():
             begun.update(re.findall(r"Operation\.([A-Z_]+)", ast.unparse(call)))
     assert begun == {operation.name for operation in Operation}
     assert set(CASES) == set(BEGUN_BY) == set(Operation)
+
+
+def test_every_operation_says_how_it_is_shown_when_it_stops_halfway():
+    assert set(WHEN_STOPPED) == set(Operation), "test_matrix.py checks each entry"
+    assert set(WorkKind) <= set(WHEN_STOPPED.values())
 
 
 def test_no_operation_assembles_its_own_checks():

@@ -12,7 +12,7 @@ import pytest
 from tests.corrections.notes import HOT, TABLE, TODAY
 from tests.corrections.tiered_notes import COLUMNS, TieredNotes, open_notes
 from tests.erasure.erasure_steps import request_for
-from tests.lifecycle.operations.cases import CASES, COPY, DIVERGENCE, ERASURE, HOLD, diverge
+from tests.lifecycle.operations.cases import CASES, COPY, DIVERGENCE, ERASURE, HOLD, LONGER_CASES, WHEN_STOPPED, diverge
 from tests.lifecycle.operations.sites import VISITS, NotesSite, PlatformSite
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.servers.standalone_mongo import standalone_mongo
@@ -21,8 +21,9 @@ from tests.support.wait import wait_until
 from tests.tradingagents.gateway.shapes import fill, symbol_of
 from tiering.access import LATEST, open_sync_access, row_key
 from tiering.erasure.certificate import open_erasure
-from tiering.lifecycle import Operation
+from tiering.lifecycle import Operation, list_stopped_work
 from tiering.lifecycle.operations import entry
+from tiering.model.unfinished import WorkKind
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("operation", Operation, ids=lambda member: member.name)]
 
@@ -47,6 +48,18 @@ BEGIN
              || ' FOR EACH ROW EXECUTE FUNCTION probe.note_write()';
     END LOOP;
 END$$"""
+# Once one time range has been changed, every audit row for another one fails, and so does each row that ends the work.
+STOP_HALFWAY = """
+CREATE SCHEMA probe; CREATE TABLE probe.first_unit (begin_at timestamptz);
+CREATE FUNCTION probe.stop() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF EXISTS (SELECT FROM probe.first_unit WHERE begin_at IS DISTINCT FROM NEW.begin_at) THEN
+        RAISE 'on purpose';
+    END IF;
+    INSERT INTO probe.first_unit SELECT NEW.begin_at WHERE NEW.begin_at IS NOT NULL;
+    RETURN NEW;
+END$$;
+CREATE TRIGGER probe BEFORE INSERT ON tiering.audit FOR EACH ROW EXECUTE FUNCTION probe.stop()"""
 PRICES = {"open": 1.0, "high": 1.0, "low": 1.0, "close": 1.0, "volume": 100, "amount": 100.0}
 BAR = {"symbol": symbol_of(0), "market": "CN", "timeframe": "1d", "ts": datetime(2021, 1, 1, tzinfo=UTC)}
 FIRST_BAR = row_key("index_bars", [*BAR, "source"], BAR | {"source": "tushare"})
@@ -233,3 +246,22 @@ def test_each_operation_behaves_as_declared_when_it_loses_its_lock(site, operati
     if error:
         assert case.apply(site) == ""
     assert site.read() == expect(case, before)
+
+
+def test_an_operation_that_stops_halfway_is_shown_as_unfinished_or_leaves_whole_answers(site, operation):
+    case = LONGER_CASES.get(operation, CASES[operation])
+    before = site.read()
+    case.prepare(site)
+    if case.is_readable:
+        before = site.read()
+    site.sql(STOP_HALFWAY)
+
+    case.apply(site)
+
+    site.sql("DROP SCHEMA probe CASCADE")
+    with site.stores() as stores:
+        kinds = {work.kind for work in list_stopped_work(stores, stores.policies.datasets)}
+    if isinstance(WHEN_STOPPED[operation], WorkKind):
+        assert kinds == {WHEN_STOPPED[operation]}
+    elif case.is_readable and not kinds:
+        assert site.read() in (before, expect(case, before))

@@ -2,12 +2,14 @@
 
 import json
 import re
+from contextlib import closing
 
+import psycopg2
 import pytest
 
 from tests.lifecycle.rows.failures import TRIGGER
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
+from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD, write_suite
 
 pytestmark = pytest.mark.slow
 
@@ -170,6 +172,23 @@ def test_an_interrupted_or_held_reopening_changes_no_answer_and_is_finished_late
     run_quietly(shop, "hot-to-warm", "warm-to-cold")
     assert not old_ids(shop)
     shop.assert_same_answer(*FAMILY)
+
+
+def test_a_run_warns_that_an_erasure_or_a_quarantine_keeps_the_moved_version(open_shop):
+    shop = open_shop(PARENT_AND_CHILD, f"{STATUS}; DROP TABLE IF EXISTS notes", when(CLOSED))
+    run_quietly(shop, "hot-to-warm", "warm-to-cold")
+    shop.own(REOPEN.format("3"))
+    with closing(psycopg2.connect(shop.setting("warm_pg_url"))) as erasure:
+        erasure.cursor().execute("SELECT pg_advisory_lock(hashtextextended('tiering.erase', 0))")
+        assert "its moved version remains" in shop.run("orders").err
+
+    write_suite(shop.directory / "deployments" / "own.json", "total")
+    shop.set_policy(when(CLOSED), ("  orders: {", "  orders: {suite: own.json, "))
+    shop.both("UPDATE orders SET status = 'closed', total = -1 WHERE id = 3")
+    assert "QUARANTINED" in shop.run("orders", "merge").err
+    shop.own(REOPEN.format("4"))
+    warning = " ".join(shop.run("orders").err.split())
+    assert "its moved version remains for now: a move of orders/2025-01-01 is quarantined" in warning
 
 
 def test_waiting_rows_are_updated_deleted_erased_and_shown_by_the_view(open_shop):

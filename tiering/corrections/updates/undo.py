@@ -114,7 +114,9 @@ def undo_update(
         # reported, as an unfinished undo.
         undone_begins = {result.begin for result in results if not result.refusal}
         units_left = [e for e in list_updates(stores, dataset) if e.update == number and e.begin not in undone_begins]
-        stays_unfinished = other is not None and other.number == number and bool(units_left)
+        has_failed = any(result.refusal and not entry.refusal for result, entry in zip(results, entries, strict=True))
+        was_unfinished = other is not None and other.number == number
+        stays_unfinished = bool(units_left and (was_unfinished or (has_failed and undone_begins)))
         set_open_update(stores, dataset, None, partial(_record_undo, request, results, moves, stays_unfinished))
     return results
 

@@ -6,6 +6,7 @@ from .convert import ConvertRequest as ConvertRequest
 from .convert import convert_dataset as convert_dataset
 from .convert import describe_open_changes as describe_open_changes
 from .convert import preview_conversion as preview_conversion
+from .discard import close_discards as close_discards
 from .discard import discard_dataset as discard_dataset
 from .discard import plan_discard as plan_discard
 from .rehydrate import RehydrationResult as RehydrationResult

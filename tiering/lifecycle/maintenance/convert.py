@@ -111,6 +111,7 @@ def convert_dataset(
     require_convertible(stores, dataset)
     with begin_operation(stores, Operation.CONVERT, actor, [dataset]):
         _retire_missing_columns(stores, dataset, request.discarded)
+        value_changes.require_no_open_update(stores, dataset, "convert")
         lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
         evidence: TableEvidence = retry_while_moving(_record_request, stores, dataset, request, now, actor)
         layout = record_layout(stores, dataset, actor)

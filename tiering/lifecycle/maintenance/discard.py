@@ -6,7 +6,7 @@ deletes the data. Rows that were in the middle of a move when the table was drop
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime
 
@@ -24,9 +24,12 @@ from tiering.lifecycle.schema.dropped_tables import DROPPED_TABLE_GUIDE, is_drop
 from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
 from tiering.model.hints import LIFT_HOLD_HINT, RUN_AGAIN_HINT
 from tiering.model.text import format_time
+from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import ExpiryDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.unfinished import close_work, open_work
 from tiering.stores.ledger.units import append_audit, read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -84,8 +87,10 @@ def discard_dataset(
     """
     with begin_operation(stores, Operation.DISCARD, actor, dataset.root.family):
         residences = plan_discard(stores, dataset, now)
+        work = UnfinishedWork(WorkKind.DISCARD, dataset.name)
         with stores.warm.transaction("discard", dataset.name) as connection:
             append_audit(connection, actor, "discard", dataset.name, None, {"units": len(residences), "reason": reason})
+            open_work(connection, work, Lock.DISCARD.format(dataset.root.name))
         for member in reversed(dataset.family):
             lifecycle.finish_interrupted_moves(stores, member, now, actor)
             retry_while_moving(_cancel_open_moves, stores, member)
@@ -93,7 +98,15 @@ def discard_dataset(
                 move_id = retry_while_moving(_open_expiry, stores, member, unit, sealed_table, now, actor)
                 lifecycle.run_moves(stores, [move_id], now, actor, [MoveStep.COMMIT])
                 progress(unit.name)
+        close_discards(stores, dataset.family)
     return residences
+
+
+def close_discards(stores: Stores, datasets: Iterable[Dataset]) -> None:
+    """Stop reporting the discards of these datasets as unfinished."""
+    with stores.warm.transaction("discard", "the record of unfinished work") as connection:
+        for dataset in datasets:
+            close_work(connection, UnfinishedWork(WorkKind.DISCARD, dataset.name))
 
 
 def _cancel_open_moves(stores: Stores, dataset: Dataset) -> None:

@@ -6,7 +6,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.planning.survey import survey_dataset
-from tiering.lifecycle.reopen.removal import Reopening
+from tiering.lifecycle.reopen.removal import MoveUnderWay, Reopening
 from tiering.model import Dataset, Form, Unit
 from tiering.model.text import plural
 from tiering.stores.ledger.adopted import put_adopted_value, read_adopted_value
@@ -44,8 +44,8 @@ def remove_reopened_versions(stores: Stores, dataset: Dataset, now: datetime, ow
                 states[unit.name] = state
         except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable):
             raise
-        except errors.LeaseHeld:
-            continue  # a move is under way, which is no news
+        except MoveUnderWay:
+            continue  # the next run searches the time range
         except errors.TieringError as exc:
             warnings.append(
                 f"If a waiting row of {unit.name} was moved before, its moved version remains for now: {exc.cause}. "

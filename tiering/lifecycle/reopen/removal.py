@@ -26,7 +26,7 @@ from tiering.lifecycle.operations.declarations import Operation
 from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES
 from tiering.lifecycle.schema.columns import record_layout
-from tiering.model import Dataset, Unit
+from tiering.model import Dataset, State, Unit
 from tiering.model.trash_name import GIVE_BACK
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import ReopenDetails
@@ -35,6 +35,10 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 OPERATION = "remove old versions from"
+
+
+class MoveUnderWay(errors.LeaseHeld):
+    """A move of the time range has not finished, and a run will finish it without anybody's help."""
 
 
 class RemovalEffects(RewriteEffects):
@@ -67,13 +71,17 @@ class Reopening:
     removed_counts: Counter[str] = field(default_factory=Counter)
 
     def require_at_rest(self, member: Dataset, unit: Unit) -> None:
-        """Raise LeaseHeld if a move of this time range is unfinished.
+        """Raise MoveUnderWay if a move of this time range is unfinished, or LeaseHeld if it is quarantined.
 
         The hot tier may then have rows that are about to be removed from it, and that are no newer versions.
         """
         moves = self.stores.ledger.moves(member.name, OPEN_STATES, unit.begin)
+        is_quarantined = any(move.state is State.QUARANTINED for move in moves)
+        if is_quarantined and self.stores.ledger.unit(member.name, unit.begin):  # or nothing has been moved yet
+            hint = f"To see why, run `tiering explain {member.name}`."
+            raise errors.LeaseHeld(OPERATION, unit.name, f"a move of {unit.name} is quarantined", hint)
         if moves or kind_of(member).has_leftover_copy(self.stores, member, unit):
-            raise errors.LeaseHeld(OPERATION, unit.name, f"a move of {member.name} has not finished")
+            raise MoveUnderWay(OPERATION, unit.name, f"a move of {member.name} has not finished")
 
     @contextmanager
     def changing(self, unit: Unit) -> Iterator[None]:

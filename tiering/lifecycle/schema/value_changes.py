@@ -294,6 +294,22 @@ def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> No
         raise errors.IncompatibleColumns(operation, dataset.name, cause, remedy)
 
 
+def require_no_open_update(stores: Stores, dataset: Dataset, operation: str) -> None:
+    """Raise AlreadyExists if an update is unfinished, because the operation could keep it from ever being finished.
+
+    While a migration awaits its conversion, the update can be neither finished nor undone, so only warn then.
+    """
+    update = read_change_state(stores, dataset).open_update
+    if update is None:
+        return
+    work = UnfinishedWork(WorkKind.UPDATE if update.digest else WorkKind.UNDO_UPDATE, dataset.name, update.number)
+    state = record_changes(stores, dataset, warns=False)[1].state
+    if state.changes or not state.conversion.is_finished:
+        log.warning("Note that %s. Afterwards, see `tiering status`.", work.cause)
+        return
+    raise errors.AlreadyExists(operation, dataset.name, f"update {update.number} has not finished", work.remedy)
+
+
 def warn_of_unconverted_trash(stores: Stores, dataset: Dataset, move_id: int) -> None:
     """Log a warning if the old rows that an undo brings back may predate a migration."""
     state = read_change_state(stores, dataset)

@@ -44,6 +44,7 @@ from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
+from tiering.lifecycle.schema.value_changes import require_no_open_update
 from tiering.lifecycle.untier import documents as untier_documents
 from tiering.lifecycle.untier import tables as untier_tables
 from tiering.lifecycle.untier.effects import CopyToHot, DocumentsWithheld, Handover, UntierEffects, require_same_copy
@@ -145,6 +146,7 @@ def untier_dataset(
     _validate_request(dataset, begin, end)
     with begin_operation(stores, Operation.UNTIER, actor, dataset.family):
         if dataset.form is Form.TABLE and (entries := list_tiered_units(stores, dataset, begin, end)):
+            require_no_open_update(stores, dataset, "untier")
             units = [entry.unit for entry in entries if entry.row_count]
             reject_blocking("untier", dataset.name, find_untier_obstacles(stores, dataset, units))
             for member in dataset.family:
