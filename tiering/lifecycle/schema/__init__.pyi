@@ -45,6 +45,5 @@ from .value_changes import list_return_obstacles as list_return_obstacles
 from .value_changes import read_change_state as read_change_state
 from .value_changes import record_changes as record_changes
 from .value_changes import require_converted as require_converted
-from .value_changes import require_no_open_update as require_no_open_update
 from .value_changes import require_not_replaced as require_not_replaced
 from .value_changes import warn_of_unconverted_trash as warn_of_unconverted_trash
