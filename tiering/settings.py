@@ -380,6 +380,12 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         "Use the URL formats of [Apprise](https://github.com/caronc/apprise), such as `mailto://`, `slack://` or "
         "`json://`.",
     )
+    ping_url: OptionalUrl = Field(
+        default=None,
+        description="While all is well, the monitor requests this `http(s)` URL once a minute, and so does each "
+        "`tiering health --notify`. Use the URL of a service that notifies you when the requests stop, such as "
+        "Healthchecks.io.",
+    )
     evidence_key: SecretStr | None = Field(
         default=None,
         description="Tiering signs the reports of recovery drills with this key, which consists of 32 bytes in "

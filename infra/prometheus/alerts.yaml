@@ -161,6 +161,51 @@ groups:
       description: Find the cause in the run's log in Prefect, and correct it. Then run `prefect deployment run {{ $labels.deployment
         }}`.
       runbook: docs/runbooks/alerts.md#runfailed
+  - alert: JobFailed
+    expr: tiering_job_failed > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: A job has failed in a command that nobody was watching.
+      description: The alert resolves when the job succeeds.
+      runbook: docs/runbooks/alerts.md#jobfailed
+  - alert: JobOverdue
+    expr: tiering_job_overdue > 0
+    for: 1800s
+    labels:
+      severity: critical
+    annotations:
+      summary: A job that the policy asks for does not happen.
+      description: 'If you do not want it, add `{{ $labels.deployment }}: off` to `schedules:` in the policy file.'
+      runbook: docs/runbooks/alerts.md#joboverdue
+  - alert: PolicyInvalid
+    expr: tiering_policy_invalid > 0
+    for: 60s
+    labels:
+      severity: critical
+    annotations:
+      summary: The policy file is invalid, so no rows are moved or expired.
+      description: Correct the file, and check it with `tiering policies lint`.
+      runbook: docs/runbooks/alerts.md#policyinvalid
+  - alert: ServiceStopped
+    expr: tiering_service_stopped > 0
+    for: 600s
+    labels:
+      severity: warning
+    annotations:
+      summary: A service that the policy needs does not work.
+      description: Start it, or read why it fails in .stack/logs/{{ $labels.service }}.log.
+      runbook: docs/runbooks/alerts.md#servicestopped
+  - alert: CheckNotPermitted
+    expr: tiering_missing_rights > 0
+    for: 600s
+    labels:
+      severity: warning
+    annotations:
+      summary: Tiering lacks a privilege that it needs to watch a server.
+      description: Until you grant it, a failure there may go unnoticed.
+      runbook: docs/runbooks/alerts.md#checknotpermitted
   - alert: BackupOverdue
     expr: tiering_backup_overdue > 0
     for: 1800s
@@ -168,8 +213,8 @@ groups:
       severity: critical
     annotations:
       summary: A backup is overdue.
-      description: In Prefect, check the runs of the flow `backup`, and that its schedule is on. To take a backup now, run
-        `tiering backup {{ reReplaceAll "/.*" "" $labels.store }}`.
+      description: Check your crontab, or the runs and the schedule of the flow `backup` in Prefect. To take a backup now,
+        run `tiering backup {{ reReplaceAll "/.*" "" $labels.store }}`.
       runbook: docs/runbooks/alerts.md#backupoverdue
   - alert: ArchiveGap
     expr: tiering_archive_gaps > 0

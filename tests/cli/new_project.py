@@ -55,7 +55,7 @@ class Project:
 
     def tiering(self, *words, code=0, variables=None):
         done = run_in_process(variables or self.variables, self.directory, *words)
-        assert done.returncode == code, done.stdout + done.stderr
+        assert code in (None, done.returncode), done.stdout + done.stderr
         return done
 
     def run(self, *words, code=0, at=AT):

@@ -187,7 +187,7 @@ def test_a_run_that_is_out_of_time_leaves_whole_families_and_the_next_one_contin
             stores.policies.datasets,
             lambda: now,
             "test",
-            lambda datasets, kinds: run_moves(stores, datasets, kinds, now, 2, is_time_up),
+            lambda _, datasets, kinds: run_moves(stores, datasets, kinds, now, 2, is_time_up),
             is_time_up,
         )
     assert (result.out_of_time, result.problems, result.compacted) == (True, [], [])

@@ -212,6 +212,10 @@ def test_up_waits_for_the_monitor_at_the_users_address_and_says_if_it_does_not_a
     settings = {"TIERING_MONITOR_LISTEN": f"127.0.0.1:{port}", "TIERING_MONITOR_LOGIN": "me:mine"}
     with socket.create_server(("127.0.0.1", port)):
         document, printed = restart_services(site, **settings)
+        policy = site.directory / "deployments" / "policies.yaml"
+        policy.write_text(f"{policy.read_text()}strict_exit_codes: true\n")
+        assert "monitor does not answer" in site.run("up", code=1).stderr
+        policy.write_text(policy.read_text().removesuffix("strict_exit_codes: true\n"))
     assert "monitor does not answer" in printed
     assert list(document["not_answering"]) == ["monitor"]
     assert "in use" in document["not_answering"]["monitor"]

@@ -30,7 +30,7 @@ class ComposeInstallation(Installation):
     def findings(self):
         """Return the doctor's limits and problems of the stores."""
         remarks = json.loads(self.tiering("doctor").stdout)["remarks"]
-        found = (one for one in remarks if one["verdict"] != "ok" and one["server"] != "prefect")
+        found = (one for one in remarks if one["verdict"] != "ok" and one["server"] not in ("prefect", "alerts"))
         return {(one["server"], one["topic"]): one for one in found if one["topic"] != "calendar"}  # by today's date
 
     def archive_audit_log(self):

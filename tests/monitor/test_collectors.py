@@ -12,6 +12,7 @@ from functools import partial
 import psutil
 import psycopg2
 import pytest
+from psycopg2.extras import PhysicalReplicationConnection
 from pydantic import SecretStr
 from redis import Redis
 
@@ -118,7 +119,7 @@ def test_mongodb_member_that_is_no_secondary_still_lags(members, state):
             wait_until(lambda: lags(collect)[port] > first + 1, "its lag to grow")
 
 
-def test_a_role_without_pg_monitor_gets_all_connections_counted_and_a_hint(stack):
+def test_a_plain_role_gets_all_connections_counted_and_a_hint_only_if_there_is_a_replica(stack):
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor, ExitStack() as until_end:
         cursor.execute("CREATE ROLE onlooker LOGIN PASSWORD 'onlooker'")
         until_end.callback(cursor.execute, "DROP ROLE onlooker")
@@ -129,8 +130,12 @@ def test_a_role_without_pg_monitor_gets_all_connections_counted_and_a_hint(stack
         sample = collect_postgres(database, "pg", ReplicaTracker("pg"))
         cursor.execute("SHOW max_connections")
         assert sample.values[Series("connection_pool_utilization", "pg")] > 10 / int(cursor.fetchone()[0])
-        assert ["pg_monitor" in right.remedy for right in sample.missing_rights] == [True]
-        cursor.execute("GRANT pg_monitor TO onlooker")
+        assert not sample.missing_rights
+        replica = psycopg2.connect(stack.postgres.url("postgres"), connection_factory=PhysicalReplicationConnection)
+        until_end.enter_context(closing(replica))
+        [right] = collect_postgres(database, "pg", ReplicaTracker("pg")).missing_rights
+        assert "pg_read_all_stats" in right.remedy, "the role that `doctor` asks for"
+        cursor.execute(right.remedy.split("`")[1])
         assert not collect_postgres(database, "pg", ReplicaTracker("pg")).missing_rights
 
 

@@ -13,6 +13,7 @@ import typer
 from tiering import errors
 from tiering.cli import backup_location, output
 from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, run_in_foreground
+from tiering.cli.jobs import open_job_log, run_as_job
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, StoreName
 from tiering.model.text import format_bytes, plural
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from tiering.backup.api import ArchiveState
     from tiering.model.backup import CatalogueEntry
     from tiering.policy.backups import BackupDue
+    from tiering.policy.deployments import Deployment
     from tiering.settings import Settings
 
 StoreOption = Annotated[StoreName | None, typer.Option("--store", help="Include only the backups of this data store.")]
@@ -170,7 +172,7 @@ def retention(
 
     now = datetime.now(UTC)
     settings, catalogue = api.open_configured_catalogue()
-    with output.progress("retention") as advance:
+    with run_as_job("backup-retention", is_whole=apply and not store), output.progress("retention") as advance:
         outcomes = api.apply_retention(
             settings, catalogue, now, actor(), apply=apply, store=store, progress=advance,
             expire_unreadable=expire_unreadable,
@@ -269,6 +271,24 @@ def backup(
         tiering backup postgresql
         tiering backup postgresql --kind incremental --no-prove
     """
+    with open_job_log() as log:
+        jobs = [job for job in log.select("backup", store=store) if _is_backup_of(job, kind)]
+        with log.attempt([] if source else jobs):
+            entries = _back_up_store(store, kind, source, proof=proof, is_primary=is_primary)
+        if proof and not source:
+            log.end(log.select("test-restore", store=store))
+    output.emit(
+        {"backups": [_entry_document(entry) for entry in entries]}, as_json, *_entry_tables(entries, datetime.now(UTC))
+    )
+
+
+def _is_backup_of(job: Deployment, kind: BackupKind) -> bool:
+    return job.parameters["kind"] == kind or bool(job.parameters["if_changed"])
+
+
+def _back_up_store(
+    store: StoreName, kind: BackupKind, source: str | None, *, proof: bool, is_primary: bool = False
+) -> list[CatalogueEntry]:
     from tiering.backup import MAIN, BackupSteps, api, choose_sources
 
     settings, catalogue = api.open_configured_catalogue()
@@ -288,9 +308,7 @@ def backup(
         output.notes(f"{store}/{entry.backup.source}: {entry.backup.backup_id} is {entry.state}." for entry in entries)
         output.notes(problems[1:])
         raise problems[0]
-    output.emit(
-        {"backups": [_entry_document(entry) for entry in entries]}, as_json, *_entry_tables(entries, datetime.now(UTC))
-    )
+    return entries
 
 
 def _back_up_source(
@@ -340,6 +358,25 @@ def verify(
     settings, catalogue = api.open_configured_catalogue()
     steps = BackupSteps(settings, catalogue, reads_all=True)
     entries = steps.choose_backups(store, backup_id)
+    problems = []
+    with open_job_log() as log:
+        for store_name in dict.fromkeys(entry.backup.store for entry in entries):
+            with log.attempt(log.select("test-restore", store=store_name) if proof else []) as store_problems:
+                of_store = [entry for entry in entries if entry.backup.store is store_name]
+                store_problems += _verify_entries(steps, of_store, proof=proof)
+            problems += store_problems
+    _update_catalogue_table(settings, catalogue)
+    checked_entries = [catalogue.entry(entry.backup.backup_id) for entry in entries]
+    document = {
+        "backups": [_entry_document(entry) for entry in checked_entries],
+        "problems": [str(problem) for problem in problems],
+    }
+    output.emit(document, as_json, *_entry_tables(checked_entries, datetime.now(UTC)))
+    output.exit_on_problems(problems, output.DIFFERENCES)
+
+
+def _verify_entries(steps: BackupSteps, entries: list[CatalogueEntry], *, proof: bool) -> list[errors.TieringError]:
+    """Verify or test-restore each backup, and return the errors of the damaged ones."""
     problems: list[errors.TieringError] = []
     for entry in entries:
         with output.progress(f"verifying {entry.backup.backup_id}") as advance:
@@ -351,16 +388,9 @@ def verify(
             except (errors.VerificationError, errors.NotFound) as exc:
                 problems.append(exc)
             except errors.TieringError:
-                _update_catalogue_table(settings, catalogue)  # the monitor's metrics are read from that table
+                _update_catalogue_table(steps.settings, steps.catalogue)  # the monitor reads its metrics there
                 raise
-    _update_catalogue_table(settings, catalogue)
-    checked_entries = [catalogue.entry(entry.backup.backup_id) for entry in entries]
-    document = {
-        "backups": [_entry_document(entry) for entry in checked_entries],
-        "problems": [str(problem) for problem in problems],
-    }
-    output.emit(document, as_json, *_entry_tables(checked_entries, datetime.now(UTC)))
-    output.exit_on_problems(problems, output.DIFFERENCES)
+    return problems
 
 
 def restore(

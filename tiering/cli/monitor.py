@@ -22,8 +22,8 @@ alerts_app = typer.Typer(help="List, silence, test and export alerts.", no_args_
 def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
     """Check the configured servers and suggest fixes.
 
-    The command reports which features work on each server, including Prefect. The command does not change anything. The
-    exit code is 3 if the command finds a problem. See docs/reference/servers.md.
+    The command reports which features work on each server, including Prefect, and evaluates the monitor's alerts. The
+    command does not change anything. The exit code is 3 if the command finds a problem. See docs/reference/servers.md.
 
     Examples:
         tiering doctor
@@ -71,19 +71,41 @@ def monitor(
     output.emit(document, as_json, output.Table("firing alerts", ["alert", "subject"], document["ringing"]))  # type: ignore[arg-type]
 
 
-def health(as_json: Json = False) -> None:
-    """Show the current health metrics of every data store.
+def health(
+    announces: Annotated[
+        bool,
+        typer.Option(
+            "--notify",
+            help="Send the alerts to TIERING_NOTIFY_URLS, and request TIERING_PING_URL if all is well. Use this in a "
+            "crontab if no monitor is running.",
+        ),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Show whether everything is all right, with the current metrics.
 
-    The exit code is 3 if a metric has crossed an alert threshold, or if a data store does not respond.
+    The command evaluates the monitor's alerts once, on the servers, the backups and every job that the policy asks for.
+    The exit code is 3 if an alert's condition holds, or if a check could not run.
 
     Examples:
         tiering health
         tiering health --json
+        tiering health --notify
     """
-    from tiering.monitor import check_health
+    from tiering.monitor import announce_health, check_health, report_invalid_policy
     from tiering.settings import load_settings
 
-    report = check_health(load_settings())
+    settings = load_settings()
+    if announces and not (settings.notify_urls or settings.ping_url):
+        hint = "Set it, and check it with `tiering alerts test`."
+        raise errors.SettingsError("send", "the alerts", "TIERING_NOTIFY_URLS is not set", hint)
+    try:
+        report = check_health(settings)
+    except errors.PolicyError as exc:
+        if announces:
+            announce_health(settings, report_invalid_policy(exc), output.note)
+        raise
+    is_announced = not announces or announce_health(settings, report, output.note)
     rows = [
         {"number": r.metric, "of": r.subject, "value": r.value, "unit": r.unit, "alert": r.alert}
         for r in report.readings
@@ -94,13 +116,13 @@ def health(as_json: Json = False) -> None:
         tables.append(output.Table("no data", ["store", "reason"], report.silent.items()))
     metrics = report.values_by_metric
     document = {"numbers": rows, "metrics": metrics, "silent": report.silent, "missing_rights": report.missing_rights}
+    document["alerts"] = [{"alert": name, "of": label} for name, label in sorted(report.alerts)]
     output.emit(document, as_json, *tables)
     if not as_json and (unknown := [name for name, values in metrics.items() if not values and name != "silence"]):
         output.note(f"No data for: {', '.join(unknown)}.")
-    output.notes(f"{right}. {right.remedy}" for right in report.missing_rights)
-    output.notes(report.alert_texts)
-    if report.alert_texts or report.silent:
-        raise typer.Exit(output.DIFFERENCES)
+    output.exit_on_problems(report.alert_texts, output.DIFFERENCES)
+    if not is_announced:
+        raise typer.Exit(output.FAILED)
 
 
 @alerts_app.command("list")

@@ -13,6 +13,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, parse_time_option, run_in_foreground
+from tiering.cli.jobs import run_as_job
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
@@ -109,10 +110,15 @@ def drill(
 
     now = parse_time_option(at or None)
     incident_at = now if at else None
-    with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
-        report = _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, incident_at, check)
-        advance(1, "done", 1)
-    evidence_key = api.store_evidence(report, evidence)
+    with run_as_job("region-drill") if regions else run_as_job("dr-drill", tier=tier) as problems:
+        with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
+            report = (
+                _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, incident_at, check)
+            )
+            advance(1, "done", 1)
+        evidence_key = api.store_evidence(report, evidence)
+        if not report.passed:
+            problems.append(title_of(report))
     title = title_of(report)
     body = summarize_drill(report)
     notices = api.send_notice(Notice(title, body, report.passed))

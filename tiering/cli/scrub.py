@@ -9,6 +9,7 @@ import typer
 
 from tiering.cli import output
 from tiering.cli.common import Json, OneDataset, actor
+from tiering.cli.jobs import run_as_job
 from tiering.context import open_current_stores
 from tiering.model.scrub import BUDGET_GIB
 
@@ -39,7 +40,8 @@ def scrub(
     """
     from tiering.recovery import run_scrub
 
-    with open_current_stores() as stores, output.progress("scrubbing") as advance:
+    job = run_as_job("scrub", is_whole=not (dry_run or dataset or location))
+    with job, open_current_stores() as stores, output.progress("scrubbing") as advance:
         report = run_scrub(
             stores,
             actor(),

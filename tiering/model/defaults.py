@@ -27,7 +27,9 @@ class Defaults:
 
     Attributes:
         age_from: None if the policy does not choose. Ages then count from the newest row.
+        strict_exit_codes: Whether `up` fails if a service does not start, and `doctor` if an alert fires.
     """
 
     age_from: AgeFrom | None = None
     query_engine: QueryEngine = QueryEngine.DUCKDB
+    strict_exit_codes: bool = False

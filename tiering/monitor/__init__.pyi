@@ -1,3 +1,5 @@
+from .announce import announce_health as announce_health
+from .announce import report_invalid_policy as report_invalid_policy
 from .data_map import collect_maps as collect_maps
 from .doctor import examine_installation as examine_installation
 from .health import check_health as check_health

@@ -7,7 +7,7 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
@@ -21,7 +21,8 @@ from tiering.backup import IdleCheckFilter, open_catalogue, open_vault, sources_
 from tiering.backup.api import backed_up_stores
 from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
-from tiering.errors import TieringError
+from tiering.context.jobs import require_valid_policy
+from tiering.errors import PolicyError, SettingsError, TieringError
 from tiering.hooks.loader import load_platform
 from tiering.model.backup import StoreName
 from tiering.model.buckets import is_directory
@@ -35,10 +36,12 @@ from tiering.monitor.data import (
     collect_quarantines,
 )
 from tiering.monitor.docs import DataDocs
+from tiering.monitor.jobs import JobCollector, collect_stopped_services
 from tiering.monitor.outbox import MESSAGES_MAX, Outbox
 from tiering.monitor.overdue_rows import collect_overdue_rows
 from tiering.monitor.pages.site import MonitorSite
 from tiering.monitor.pages.sources import PageSources
+from tiering.monitor.ping import send_ping
 from tiering.monitor.plan import alerts, notices
 from tiering.monitor.plan.freshness import FreshnessTracker
 from tiering.monitor.plan.replicas import ReplicaTracker
@@ -71,6 +74,7 @@ from tiering.stores.postgres.connection import Postgres
 
 POLL_SECONDS = 15.0
 TIMEOUT_SECONDS = 5.0
+PING_SECONDS = 55.0
 MINUTE_POLLS = 4
 ARCHIVE_POLLS = 8
 DATA_POLLS = 20
@@ -87,7 +91,7 @@ Check = tuple[str, Collector, int]
 
 
 @contextmanager
-def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[PolledStore]]:
+def open_targets(settings: Settings, every_seconds: float, *, records: bool = True) -> Iterator[list[PolledStore]]:
     """Yield the monitor's polling targets for all configured stores, and close their connections on exit."""
     policies = load_policies(settings.policies)
     has_backups = bool(backed_up_stores(settings))
@@ -118,7 +122,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
             ("the tables' obstacles", partial(collect_obstacles, stores), DATA_POLLS),
             ("overdue rows", lambda: collect_overdue_rows(stores, datetime.now(UTC)), HOUR_POLLS),
             ("the lake's objects", partial(collect_damage, stores), DATA_POLLS),
-            ("the high-water marks", partial(collect_divergences, stores), DATA_POLLS),
+            ("the high-water marks", partial(collect_divergences, stores, records), DATA_POLLS),
         ]
         if has_backups and settings.backup_key:
             checks.append(("the drill reports", partial(_collect_drill_age, settings), HOUR_POLLS))
@@ -133,20 +137,50 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
 
 @contextmanager
 def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[PolledStore]]:
-    """Yield the polling targets that monitor backups, log archives and, if Prefect is configured, flow runs."""
-    checks: list[Check] = []
+    """Yield the polling targets that monitor the policy, its jobs and services, and Prefect if it is configured."""
+    checks: list[Check] = [("the policy", partial(_collect_policy, settings), 1)]
     if backed_up_stores(settings) and settings.backup_key:
         catalogue = open_catalogue(settings)
         checks.append(("the backups", partial(collect_backups, settings, catalogue), DATA_POLLS))
         idle_filter = IdleCheckFilter(IDLE_ARCHIVE_POLLS * every_seconds)
         checks.append(("the archives", partial(collect_archive_gaps, settings, catalogue, idle_filter), ARCHIVE_POLLS))
         checks.append(("the replication slots", partial(collect_unreachable_slots, settings), DATA_POLLS))
-    targets = _targets_of(checks, every_seconds)
+    elif backed_up_stores(settings):
+        checks.append(("the backups", _refuse_without_key, DATA_POLLS))
     with ExitStack() as stack:
+        stores = stack.enter_context(open_stores(settings, load_policies(settings.policies)))
+        targets = []
         if server := load_prefect_server():
             stack.callback(server.close)
             targets.append(PolledStore("prefect", RunCollector(server), MINUTE_POLLS * every_seconds))
-        yield targets
+        checks.append(("the jobs", JobCollector(settings, stores, server), DATA_POLLS))
+        checks.append(("the services", partial(collect_stopped_services, settings, stores), DATA_POLLS))
+        yield [*_targets_of(checks, every_seconds), *targets]
+
+
+@contextmanager
+def open_all_targets(
+    settings: Settings, every_seconds: float, extra_checks: Sequence[Check] = (), *, records: bool = True
+) -> Iterator[list[PolledStore]]:
+    """Yield everything that the monitor, `tiering health` and `tiering doctor` evaluate their alerts on."""
+    with (
+        open_targets(settings, every_seconds, records=records) as stores,
+        open_job_targets(settings, every_seconds) as jobs,
+    ):
+        yield [*stores, *jobs, *_targets_of(list(extra_checks), every_seconds)]
+
+
+def _collect_policy(settings: Settings) -> Sample:
+    series = Series("policy_invalid")
+    try:
+        require_valid_policy(settings.policies)
+    except PolicyError as exc:
+        return Sample({series: 1.0}, details={series: str(exc)})
+    return Sample({series: 0.0})
+
+
+def _refuse_without_key() -> Sample:
+    raise SettingsError("check", "the backups", "the policy asks for backups, but TIERING_BACKUP_KEY is not set")
 
 
 def _targets_of(checks: list[Check], every_seconds: float) -> list[PolledStore]:
@@ -182,6 +216,7 @@ class Monitor(Service):
         has_alerts: Whether notifications are sent. If False, alerts are only shown.
         also: An additional function that receives each notification.
         seconds: The monitor exits after running for this long.
+        extra_checks: The checks of packages that this one cannot import.
     """
 
     def __init__(
@@ -191,7 +226,11 @@ class Monitor(Service):
         has_alerts: bool = True,
         also: Callable[[notices.Notification, alerts.AlertStates], object] = lambda notification, states: None,
         seconds: float = math.inf,
+        extra_checks: Sequence[Check] = (),
     ) -> None:
+        self._extra_checks = extra_checks
+        self._pinged_at = -math.inf
+        self._ping_problem = ""
         self._report = report
         self._has_alerts = has_alerts
         self._also = also
@@ -252,11 +291,10 @@ class Monitor(Service):
         settings = self._settings
         with (
             closing(Postgres(settings.warm_pg_url, "silences")) as ledger,
-            open_targets(settings, every_seconds) as stores,
-            open_job_targets(settings, every_seconds) as jobs,
+            open_all_targets(settings, every_seconds, self._extra_checks) as targets,
         ):
             self._poller = Poller(
-                [*stores, *jobs],
+                targets,
                 self._notify,
                 lambda: {alert: until.timestamp() for alert, (until, _) in list_silences(ledger).items()},
                 settings.notify_urls is not None or not self._has_alerts,  # without alerts, Prometheus notifies
@@ -269,10 +307,21 @@ class Monitor(Service):
             self._poller.save()
 
     def deliver(self, now: float) -> None:
-        """Send the notifications that are due, including those that a channel has not accepted before."""
+        """Send the notifications that are due, including those that a channel has not accepted before, or ping."""
         self._outbox.deliver(now)
+        self._ping()
         while self._events:
             self._also(*self._events.popleft())
+
+    def _ping(self) -> None:
+        url = self._settings.ping_url
+        is_well = self._poller is not None and self._poller.is_well() and not self._outbox.problems()
+        if url and is_well and time.monotonic() - self._pinged_at >= PING_SECONDS:
+            self._pinged_at = time.monotonic()
+            problem = send_ping(url)
+            if problem and problem != self._ping_problem:
+                self._report(problem)
+            self._ping_problem = problem
 
     def _report_failure(self, delivery: Future[None]) -> None:
         if exc := delivery.exception():

@@ -18,7 +18,7 @@ from tiering.stores.postgres.connection import execute
 from tiering.stores.postgres.lake_server import read_server_options
 from tiering.stores.postgres.views import become_role, read_owner
 
-_SERVICE_REMEDY = (
+SERVICE_REMEDY = (
     "Start the lake service with `tiering up` or `tiering lake serve`. If PostgreSQL reaches it at another "
     "address, set TIERING_LAKE_SERVICE_ADDRESS and run `tiering install`. Until then, a database-wide ANALYZE "
     "fails too."
@@ -30,7 +30,7 @@ def check_cold_rows(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
 
     PostgreSQL reads those rows through `tiering lake serve`. The history view combines the rows of all tiers.
     """
-    yield _check_service(stores, dataset)
+    yield check_service(stores, dataset)
     view = history_views.view_name(dataset)
     limit = partial(DoctorRemark, view, "cold rows", DoctorVerdict.LIMIT)
     with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
@@ -62,7 +62,8 @@ def _check_jit(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         yield DoctorRemark(history_views.view_name(dataset), "JIT", DoctorVerdict.LIMIT, text, f"Run `{statements}`.")
 
 
-def _check_service(stores: Stores, dataset: Dataset) -> DoctorRemark:
+def check_service(stores: Stores, dataset: Dataset) -> DoctorRemark:
+    """Check that PostgreSQL reaches the lake service. If it does not, the remedy is `SERVICE_REMEDY`."""
     view = f"live.{dataset.name}"
     remark = partial(DoctorRemark, view, "cold rows")
     with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
@@ -86,7 +87,7 @@ def _check_service(stores: Stores, dataset: Dataset) -> DoctorRemark:
             execute(connection, "SET LOCAL statement_timeout = '30s'")
             is_reached = slices.probe_service(connection, dataset.name)
     except errors.TieringError as exc:
-        return remark(DoctorVerdict.PROBLEM, f"PostgreSQL cannot use the lake service: {exc.cause}", _SERVICE_REMEDY)
+        return remark(DoctorVerdict.PROBLEM, f"PostgreSQL cannot use the lake service: {exc.cause}", SERVICE_REMEDY)
     if not is_reached:
         return remark(DoctorVerdict.NOT_CHECKED, "no row needs the lake service yet")
     return remark(DoctorVerdict.OK, "PostgreSQL reaches the lake service")

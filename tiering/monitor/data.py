@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 from tiering.access.plan import EXCHANGES, sessions_for, trading_seconds
 from tiering.hooks.loader import load_platform
-from tiering.lifecycle.integrity import record_divergences
+from tiering.lifecycle.integrity import find_divergences, record_divergences
 from tiering.lifecycle.schema import find_family_obstacles
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
@@ -143,13 +143,14 @@ def collect_damage(stores: Stores) -> Sample:
     return Sample(values, details=details)
 
 
-def collect_divergences(stores: Stores) -> Sample:
+def collect_divergences(stores: Stores, records: bool = True) -> Sample:
     """Count the signs that a database or bucket is at a different point in time than Tiering's metadata.
 
-    This happens after a restore or a failover, and is detected by comparing high-water marks. Each sign is recorded, so
-    it is reported until `tiering reconcile` has run.
+    This happens after a restore or a failover, and is detected by comparing high-water marks. With `records`, each sign
+    is reported until `tiering reconcile` has run.
     """
-    return Sample({Series("divergences"): float(len(record_divergences(stores)))})
+    divergences = record_divergences(stores) if records else find_divergences(stores)
+    return Sample({Series("divergences"): float(len(divergences))})
 
 
 def _row_age_seconds(newest: datetime, market: str, now: datetime) -> float:

@@ -39,9 +39,11 @@ from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.buckets import is_directory
 from tiering.model.servers import BucketFacts
+from tiering.monitor.api import Check
 from tiering.monitor.backup_trial import with_backup_trial
 from tiering.monitor.buckets import check_capabilities, check_lake_directory
 from tiering.monitor.catalogs import check_catalogs
+from tiering.monitor.health import check_alerts
 from tiering.monitor.linked_rows import check_linked_rows
 from tiering.monitor.orchestration import SECRETS, examine_prefect
 from tiering.monitor.overdue_rows import check_overdue_rows
@@ -86,8 +88,10 @@ from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.rows.children import hot_columns
 
 
-def examine_installation(stack_dir: Path, progress: Callable[[str], None]) -> list[DoctorRemark]:
-    """Run all checks of `tiering doctor`: first Prefect, then every configured server and bucket."""
+def examine_installation(
+    stack_dir: Path, progress: Callable[[str], None], extra_checks: Sequence[Check] = ()
+) -> list[DoctorRemark]:
+    """Run all checks of `tiering doctor`: first Prefect, then every configured server and bucket, then the alerts."""
     remarks = list(examine_prefect(stack_dir))
     if any(remark.topic == SECRETS and remark.verdict is DoctorVerdict.PROBLEM for remark in remarks):
         return remarks  # the settings refer to those secrets, so they cannot be loaded
@@ -95,7 +99,10 @@ def examine_installation(stack_dir: Path, progress: Callable[[str], None]) -> li
     for remark in run_checks(settings, load_policies(settings.policies), stack_dir):
         remarks.append(remark)
         progress(remark.server)
-    return remarks
+    is_ready = all(remark.topic != "answer" for remark in remarks) and any(
+        (remark.server, remark.topic, remark.verdict) == ("ledger", "version", DoctorVerdict.OK) for remark in remarks
+    )
+    return [*remarks, *check_alerts(settings, extra_checks, is_ready=is_ready)]
 
 
 def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:

@@ -46,7 +46,7 @@ class PolledStore:
         self.problem = ""
         self._collect = collect
         self._every = every_seconds
-        self._sample = Sample()
+        self.last_sample = Sample()
         self._began = float("-inf")
         self._responded = time.monotonic()
         self._unanswered_since: float | None = None
@@ -64,7 +64,7 @@ class PolledStore:
 
     def _poll(self) -> None:
         try:
-            self._sample = self._collect()
+            self.last_sample = self._collect()
             self._responded = time.monotonic()
             self.problem = ""
             self._unanswered_since = None
@@ -73,6 +73,9 @@ class PolledStore:
             if not self.problem:
                 log.warning("no data: %s", exc)
             self.problem = exc.cause
+        except Exception as exc:  # a check that could not run is never healthy
+            self.problem = f"an unexpected {type(exc).__name__}"
+            raise
 
     def wait(self, seconds: float) -> None:
         """Wait at most this long for the running poll."""
@@ -81,7 +84,7 @@ class PolledStore:
 
     def latest_sample(self) -> Sample | None:
         """Return the latest sample; None if it is stale."""
-        return self._sample if time.monotonic() - self._responded < 2 * self._every + LATE_SECONDS else None
+        return self.last_sample if time.monotonic() - self._responded < 2 * self._every + LATE_SECONDS else None
 
     def unanswered_seconds(self, now: float) -> float:
         """Return the seconds since the start of the first unanswered poll, or 0 if the last poll was answered."""
@@ -175,6 +178,10 @@ class Poller:
         old_states = {key: state for key, state in self.state.alerts.items() if not _is_silence_of(key, recovered)}
         self._counts = counts
         rights = [right for sample in samples for right in sample.missing_rights]
+        for right in rights:
+            series = Series("missing_rights", right.store)
+            values[series] = values.get(series, 0.0) + 1
+            details[series] = f"{right}. {right.remedy}"
         with self.lock:
             self._probes.add(now, {series: value for series, value in values.items() if series.name == PROBE})
             values |= self._latencies(now)
@@ -193,6 +200,14 @@ class Poller:
             self._on_notification(notification, self.state)
         if notification is not None or time.monotonic() - self._saved_at > SAVE_SECONDS:
             self.save()
+
+    def is_well(self) -> bool:
+        """Return whether every target has answered, and no alert is firing unless it is silenced."""
+        state = self.state
+        has_answers = all(target.has_responded for target in self._targets) and not state.silent
+        return has_answers and all(
+            state.silenced.get(name, 0.0) > state.now for name, _ in alerts.firing_keys(state.alerts)
+        )
 
     def save(self) -> None:
         """Save the state, if a file is configured."""

@@ -16,7 +16,7 @@ from tiering.policy.reader import PolicyKey
 KEY = "defaults"
 AGE_FROM = "age_from"
 
-RELEASES = {"0.9": Defaults(age_from=AgeFrom.CALENDAR, query_engine=QueryEngine.AUTO)}
+RELEASES = {"0.9": Defaults(age_from=AgeFrom.CALENDAR, query_engine=QueryEngine.AUTO, strict_exit_codes=True)}
 """The defaults that each value of the key selects, oldest first. A released entry never changes."""
 
 LATEST = list(RELEASES)[-1]
@@ -31,7 +31,17 @@ def _read_query_engine(value: object, at: PolicyKey) -> QueryEngine:
     return QueryEngine(at.read_choice(value, [*QueryEngine], "engine"))
 
 
-_READERS: dict[str, Callable[[object, PolicyKey], Any]] = {AGE_FROM: read_age_from, "query_engine": _read_query_engine}
+def _read_switch(value: object, at: PolicyKey) -> bool:
+    if not isinstance(value, bool):
+        raise at.error(f"{value!r} is neither true nor false", "Write true or false.")
+    return value
+
+
+_READERS: dict[str, Callable[[object, PolicyKey], Any]] = {
+    AGE_FROM: read_age_from,
+    "query_engine": _read_query_engine,
+    "strict_exit_codes": _read_switch,
+}
 """The top-level keys that override one default each. They are named after the fields of `Defaults`."""
 
 KEYS = (KEY, *_READERS)

@@ -79,6 +79,19 @@ _BACKUPS = {
 }
 """For each backup deployment: the suffix of its schedule's slug, and a description of the backup."""
 
+_COMMANDS = {
+    **dict.fromkeys(("hot-to-warm", "compress", "warm-to-cold", "archive", "expire"), "tiering run"),
+    "sweep": "tiering sweep",
+    "compact": "tiering compact",
+    "scrub": "tiering scrub",
+    "backup": "tiering backup {store} --kind {kind}",
+    "test-restore": "tiering backups verify --store {store} --prove",
+    "backup-retention": "tiering backups retention --apply",
+    "dr-drill": "tiering drill --tier {tier}",
+    "region-drill": "tiering drill --regions",
+}
+"""For each flow, the command that does its work and records that in the ledger."""
+
 _MARKETS = {"CN": "Asia/Shanghai", "HK": "Asia/Hong_Kong", "US": "America/New_York"}
 _WARMING = {
     "pre-market": (
@@ -136,7 +149,17 @@ class Deployment:
     @property
     def full_name(self) -> str:
         """The deployment's name in Prefect and in the `schedules:` section, such as `hot-to-warm/market-data`."""
-        return f"{_to_kebab_case(self.function.rpartition('.')[2])}/{self.name}"
+        return f"{self.flow}/{self.name}"
+
+    @property
+    def flow(self) -> str:
+        """The flow's name in Prefect, such as `hot-to-warm`."""
+        return _to_kebab_case(self.function.rpartition(".")[2])
+
+    @property
+    def command(self) -> str:
+        """The command that does the deployment's work without Prefect; empty if there is none."""
+        return _COMMANDS.get(self.flow, "").format_map(self.parameters)
 
 
 def derive_deployments(

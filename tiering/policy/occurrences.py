@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from functools import lru_cache
 from itertools import count, pairwise, product
 from zoneinfo import ZoneInfo
 
 from tiering.model.backup import BackupSchedule, ZonedCron
-from tiering.policy.schedules import expand_cron
+from tiering.policy.schedules import Schedule, expand_cron
 
 _SAMPLE_BEGINS = date(2023, 1, 1)
 _SAMPLE_DAYS = 3 * 366  # with a leap year
@@ -62,6 +62,19 @@ def find_next_and_previous(schedule: BackupSchedule, now: datetime) -> tuple[dat
         if starts and min(starts) <= now < max(starts):
             break
     return min(at for at in starts if at > now), max(at for at in starts if at <= now)
+
+
+def find_previous_start(schedules: Sequence[Schedule], at: datetime) -> datetime:
+    """Return the last start time of any of a deployment's schedules at or before `at`."""
+    crons = [ZonedCron(schedule.cron, schedule.timezone) for schedule in schedules]
+    starts: list[datetime] = []
+    day = at.date() + timedelta(days=1)  # in a time zone to the east, it may be tomorrow already
+    # One more day is read after the first find, because another time zone may have a later start on it.
+    while not starts or day >= max(starts).date() - timedelta(days=1):
+        for cron in crons:
+            starts += [start for start in _cron_starts(cron, day) if start <= at]
+        day -= timedelta(days=1)
+    return max(starts)
 
 
 def _starts_on(schedule: BackupSchedule, day: date) -> Iterator[datetime]:

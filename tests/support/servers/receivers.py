@@ -35,6 +35,11 @@ def http_receiver(
             self.end_headers()
             self.wfile.write(b"ok")
 
+        def do_GET(self) -> None:
+            got.append({"path": self.path})
+            self.send_response(status)
+            self.end_headers()
+
         def log_message(self, *args: Any) -> None:
             return
 

@@ -20,6 +20,7 @@ from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
+    from tiering.cli.jobs import JobLog
     from tiering.lifecycle import DueMovesResult, DueWorkResult
     from tiering.model import Dataset
     from tiering.settings import Settings
@@ -29,6 +30,7 @@ OUT_OF_TIME = "The time of --max-time is over. The next run continues with whate
 
 
 def run_all(
+    log: JobLog,
     dataset: str | None,
     at: datetime | None,
     time_limit: timedelta | None,
@@ -74,10 +76,15 @@ def run_all(
             if not datasets:
                 raise problems[0]
 
-        def run_stage(targets: Sequence[Dataset], kinds: Sequence[Transition]) -> DueMovesResult:
-            return run_moves(stores, targets, kinds, clock(), settings.fan_out, is_time_up)
+        def run_stage(flow: Transition, targets: Sequence[Dataset], kinds: Sequence[Transition]) -> DueMovesResult:
+            moves = run_moves(stores, targets, kinds, clock(), settings.fan_out, is_time_up)
+            record_moves(log, stores, flow, targets, moves)
+            return moves
 
         result = run_due_work(stores, datasets, clock, actor(), run_stage, is_time_up)
+    for flow, flow_problems in result.upkeep.items():
+        if flow == "sweep" or not dataset:
+            log.end(log.select(flow), flow_problems)
     for problem in problems:
         result.add_problem(problem)
     _show_result(datasets, new_datasets, result, now, as_json)
@@ -212,6 +219,29 @@ def run_moves(
         reconcile_if_routine,
         is_time_up,
     )
+
+
+def record_moves(
+    log: JobLog, stores: Stores, flow: Transition, targets: Sequence[Dataset], result: DueMovesResult
+) -> None:
+    """Record the outcome of each of a flow's jobs whose datasets were all among the targets."""
+    from tiering.policy.kinds import applies_to, rules_of
+    from tiering.policy.usage import MONGODB
+
+    report = result.report
+    datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
+    datasets = [dataset for dataset in datasets if stores.has_hot_mongo or MONGODB not in rules_of(dataset).needs]
+    datasets = [dataset for dataset in datasets if applies_to(flow.replace("-", "_"), dataset)]
+    stalls = [(wait.dataset, wait.text) for wait in report.waits if wait.is_stalled]
+    for job in log.select(flow):
+        roots = {
+            dataset.root.name for dataset in datasets if job.parameters["data_class"] in (None, dataset.policy.name)
+        }
+        names = {dataset.name for dataset in targets if dataset.root.name in roots}
+        problems = [text for subject, text in (*report.problems.items(), *stalls) if subject.partition("/")[0] in names]
+        has_moved = any(receipt.unit.dataset in names for receipt in report.receipts)
+        if roots <= names and (problems or has_moved or not report.out_of_time):
+            log.end([job], problems)
 
 
 def show_warnings(results: Sequence[DueMovesResult]) -> None:

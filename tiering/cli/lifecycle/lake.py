@@ -12,6 +12,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, actor, parse_time_option, run_in_foreground
+from tiering.cli.jobs import run_as_job
 from tiering.context import choose_datasets, open_current_stores
 from tiering.model.text import format_bytes, plural
 
@@ -195,8 +196,7 @@ def compact(
     from tiering.lifecycle.maintenance import compact_dataset
 
     results: list[CompactionResult] = []
-    problems: list[errors.TieringError] = []
-    with open_current_stores() as stores:
+    with run_as_job("compact", is_whole=not (dry_run or dataset)) as problems, open_current_stores() as stores:
         if dry_run:
             warn_if_diverged(stores)
         for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.has_hot_mongo):

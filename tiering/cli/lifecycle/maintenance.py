@@ -12,6 +12,7 @@ import typer
 
 from tiering.cli import output, project
 from tiering.cli.common import At, DataClassOption, Json, Yes, actor, confirm_future, parse_time_option
+from tiering.cli.jobs import run_as_job
 from tiering.context import lint_policies, load_policies, open_current_stores
 from tiering.model import Form, TimeFormat
 from tiering.model.text import format_bytes, plural
@@ -190,7 +191,8 @@ def sweep(
         confirm_future(
             now, yes or dry_run, "Delete", lambda: _deleted_table(run_sweep(stores, now, "", dry_run=True), True)
         )
-        results = run_sweep(stores, now, actor(), dry_run=dry_run)
+        with run_as_job("sweep", is_whole=not dry_run):
+            results = run_sweep(stores, now, actor(), dry_run=dry_run)
     output.emit({"now": now, "dry_run": dry_run, "swept": results}, as_json, *sweep_tables(results, dry_run=dry_run))
 
 

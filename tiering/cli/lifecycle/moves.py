@@ -16,6 +16,7 @@ import typer
 from tiering import errors
 from tiering.cli import output, project
 from tiering.cli.common import At, Json, OneDataset, actor, confirm_future, parse_time_option, parse_unit
+from tiering.cli.jobs import JobLog, open_job_log
 from tiering.cli.lifecycle import due_work, tenants
 from tiering.cli.lifecycle.transitions import (
     ACCEPTED_TRANSITIONS,
@@ -110,14 +111,29 @@ def run(
         tiering run to-cold --dataset orders
         tiering run expire --dry-run
     """
-    from tiering.settings import load_settings
-
     now = parse_time_option(at)
     time_limit = _parse_time_limit(max_time)
-    project.settle_policy_file()
-    if transition is None:
-        due_work.run_all(dataset, now if at else None, time_limit, dry_run=dry_run, yes=yes, as_json=as_json)
-        return
+    with open_job_log() as log:
+        project.settle_policy_file()
+        if transition is None:
+            due_work.run_all(log, dataset, now if at else None, time_limit, dry_run=dry_run, yes=yes, as_json=as_json)
+        else:
+            _run_kind(log, transition, dataset, now, time_limit, dry_run=dry_run, yes=yes, as_json=as_json)
+
+
+def _run_kind(
+    log: JobLog,
+    transition: TransitionName,
+    dataset: str | None,
+    now: datetime,
+    time_limit: timedelta | None,
+    *,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    from tiering.settings import load_settings
+
     kind = ACCEPTED_TRANSITIONS[transition]
     settings = load_settings()
     with open_current_stores() as stores:
@@ -131,6 +147,8 @@ def run(
         if kind is Transition.EXPIRE:
             confirm_future(now, yes, "Expire", lambda: due_work.expiring_table(stores, targets, now))
         result = due_work.run_moves(stores, targets, [kind], now, settings.fan_out, due_work.start_timer(time_limit))
+        if log.select(kind):
+            due_work.record_moves(log, stores, kind, targets, result)
     _show_run(kind, now, result, as_json)
 
 

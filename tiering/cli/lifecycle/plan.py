@@ -24,6 +24,7 @@ from tiering.cli.common import (
     parse_time_option,
     parse_unit,
 )
+from tiering.cli.jobs import JobLog
 from tiering.cli.lifecycle import due_work, first_run, tenants
 from tiering.cli.lifecycle.transitions import planned_name, shown_name
 from tiering.cli.table import format_value
@@ -79,7 +80,7 @@ def plan(
     project.settle_policy_file()
     if project.has_variable(project.HOT_URL) and not (first_run.has_store() or out_file or apply_file or data_class):
         # Before the first run, there is no ledger to make a detailed plan from.
-        due_work.run_all(dataset, now, None, dry_run=True, yes=False, as_json=as_json)
+        due_work.run_all(JobLog(), dataset, now, None, dry_run=True, yes=False, as_json=as_json)
         return
     if apply_file:
         if dataset or data_class or out_file:

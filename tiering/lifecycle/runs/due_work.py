@@ -32,7 +32,7 @@ MOVE_STAGES = {
 COMPACTION_INTERVAL = timedelta(days=7)
 """As in the default schedule. Each compaction rewrites the newest combined file, and the old one is kept for weeks."""
 
-RunMoves = Callable[[Sequence[Dataset], Sequence[Transition]], DueMovesResult]
+RunMoves = Callable[[Transition, Sequence[Dataset], Sequence[Transition]], DueMovesResult]
 
 
 @dataclass
@@ -41,6 +41,7 @@ class DueWorkResult:
 
     Attributes:
         problems: The errors of all stages, each only once.
+        upkeep: For `sweep` and `compact`, their errors. A stage that has left something out has no entry.
         out_of_time: Whether the time limit stopped the run before it had looked at everything.
     """
 
@@ -48,6 +49,7 @@ class DueWorkResult:
     swept: list[SweepResult] = field(default_factory=list)
     compacted: list[CompactionResult] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+    upkeep: dict[str, list[errors.TieringError]] = field(default_factory=dict)
     out_of_time: bool = False
 
     def add_problem(self, problem: object) -> None:
@@ -71,7 +73,7 @@ def run_due_work(
         datasets: The datasets to work on, with all their parents and children. The sweep covers all datasets.
         clock: Returns the time at which a stage begins.
         actor: The name for the audit trail.
-        run_moves: Calls `run_due_moves` with the caller's options.
+        run_moves: Calls `run_due_moves` for one stage, with the caller's options.
         is_time_up: Says whether to start no further work.
     """
     result = DueWorkResult()
@@ -83,9 +85,8 @@ def run_due_work(
         root_names = {dataset.root.name for dataset in remaining if applies_to(flow, dataset)}
         if not root_names:
             continue
-        moves = run_moves(
-            [dataset for dataset in remaining if dataset.root.name in root_names], FLOW_TRANSITIONS[transition]
-        )
+        targets = [dataset for dataset in remaining if dataset.root.name in root_names]
+        moves = run_moves(transition, targets, FLOW_TRANSITIONS[transition])
         result.moves.append(moves)
         result.out_of_time |= bool(moves.report.out_of_time)
         for problem in moves.problems:
@@ -94,20 +95,25 @@ def run_due_work(
         remaining = [dataset for dataset in remaining if dataset.root.name not in moves.report.problems]
     if not is_time_up:
         _sweep(stores, clock(), actor, result)
-    _compact(stores, remaining, actor, result, is_time_up or (lambda: False))
+    problems = _compact(stores, remaining, actor, result, is_time_up or (lambda: False))
+    if problems or (len(remaining) == len(datasets) and not result.out_of_time):
+        result.upkeep["compact"] = problems
     return result
 
 
 def _sweep(stores: Stores, now: datetime, actor: str, result: DueWorkResult) -> None:
+    result.upkeep["sweep"] = []
     try:
         result.swept = run_sweep(stores, now, actor)
     except errors.TieringError as exc:
+        result.upkeep["sweep"].append(exc)
         result.add_problem(exc)
 
 
 def _compact(
     stores: Stores, datasets: Sequence[Dataset], actor: str, result: DueWorkResult, is_time_up: Callable[[], bool]
-) -> None:
+) -> list[errors.TieringError]:
+    problems = []
     for dataset in datasets:
         if not applies_to("compact", dataset):
             continue
@@ -119,4 +125,6 @@ def _compact(
                 result.compacted += compact_dataset(stores, dataset, actor, is_time_up=is_time_up)
         except errors.TieringError as exc:
             result.add_problem(exc)
+            problems.append(exc)
         result.out_of_time |= is_time_up()
+    return problems

@@ -74,7 +74,9 @@ def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
         yield AttentionItem(
             WARNING, "A flow run is late", f"by {format_seconds(late.value)}", BY_NAME["RunsLate"].remedy
         )
-    yield from (AttentionItem(WARNING, str(right), "", right.remedy) for right in state.missing_rights)
+    for right in state.missing_rights:
+        if ("CheckNotPermitted", right.store) not in firing_keys(state.alerts):
+            yield AttentionItem(WARNING, str(right), "", right.remedy)
     if not state.has_channels:
         yield AttentionItem(
             WARNING, "Notifications are off", "", "Set `TIERING_NOTIFY_URLS`, then run `tiering alerts test`."

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from tiering.monitor.plan.alerts import AlertState, AlertStates, Key
 
-CAUSES = ("StoreSilent", "ServerRestarted", "UncleanShutdown")
+CAUSES = ("StoreSilent", "ServerRestarted", "UncleanShutdown", "PolicyInvalid")
 
 OUTAGE_SECONDS = 60.0
 """How long a server may fail to respond before the alert StoreSilent fires.
@@ -39,6 +39,9 @@ _DEPENDENCIES = {
     "RunFailed": (*_STORES, "prefect"),
     "RunCrashed": (*_STORES, "prefect"),
     "RunsLate": (*_STORES, "prefect"),
+    "JobFailed": _STORES,
+    "JobOverdue": (*_STORES, "prefect"),
+    "ServiceStopped": _STORES,
     "BackupOverdue": _BACKUP_LOCATIONS,
     "TestRestoreOverdue": _BACKUP_LOCATIONS,
     "ErrorRateHigh": (*_DATABASES, "s3", "redis"),
@@ -78,6 +81,8 @@ def find_consequences(states: AlertStates, causes: Mapping[Key, float], now: flo
 def _can_cause(cause: Key, key: Key) -> bool:
     name, server = cause
     dependencies = _dependencies_of(key)
+    if name == "PolicyInvalid":
+        return key[0] == "RunFailed" or (key[0] == "StoreSilent" and key[1].startswith("check of "))
     if name == "UncleanShutdown":
         return bool(dependencies)
     return server in dependencies or _kind_of(server) in dependencies

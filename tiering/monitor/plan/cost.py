@@ -2,7 +2,7 @@
 
 The assumptions are:
 - If everything were hot, each row would have the size of the dataset's uncompressed rows, and files would be in the
-  STANDARD storage class.
+  STANDARD storage class. Space that moved rows have left unused in the user's table would hold those rows.
 - Rows keep arriving at the rate of the last 90 days. A dataset whose newest time range ended more than 14 days ago
   neither grows nor ages.
 - Time ranges move at the ages that the policy sets, without adjustments for how often they are read. Ranges under a
@@ -72,7 +72,8 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
     dataset = data_map.dataset
     now = times[0]
     arrivals = _predict_arrivals(data_map, now, times[-1])
-    row_bytes = _row_bytes(data_map)
+    freed_bytes = _freed_bytes(data_map)
+    row_bytes = _row_bytes(data_map, freed_bytes)
     units = np.concatenate((data_map.units, arrivals))
     hottest = LifecycleStage.of(dataset, Tier.HOT, StorageClass.STANDARD, is_compressed=False)
     rows = units["rows"]
@@ -90,7 +91,10 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
         )
     may_expire = may_move & ~np.r_[data_map.is_held, np.full(len(arrivals), data_map.is_wholly_held)]
     has_hot_size = (stages == hottest) | (hottest >= LifecycleStage.STANDARD)  # an object keeps its size
-    hot_sizes = np.where(has_hot_size, sizes, np.maximum(sizes, rows * row_bytes[LifecycleStage.HOT]))
+    moved_row_bytes = _measured_row_bytes(data_map) or row_bytes[LifecycleStage.HOT]
+    hot_sizes = np.where(has_hot_size, sizes, np.maximum(sizes, rows * moved_row_bytes))
+    if freed_bytes:
+        hot_sizes[(stages == hottest) & ~is_new] *= 1 - freed_bytes / data_map.totals[Tier.HOT].size_bytes
     per_byte = np.array([_stage_price(prices, stage) for stage in LifecycleStage]) / GIB
     in_tier = np.empty((len(TIERS), len(LifecycleStage)), bool)
     for index, tier in enumerate(TIERS):
@@ -137,19 +141,34 @@ def _stage_ages(dataset: Dataset) -> list[tuple[LifecycleStage, Span]]:
     return [(stage, age) for stage, age in ages.items() if age is not None]
 
 
-def _row_bytes(data_map: DatasetMap) -> NDArray[np.float64]:
+def _measured_row_bytes(data_map: DatasetMap) -> float:
+    """Return the size that a moved row had in the user's own table, or 0 if there is no such row."""
+    when_hot = data_map.when_hot
+    return when_hot.size_bytes / when_hot.rows if data_map.dataset.table and when_hot.rows else 0.0
+
+
+def _freed_bytes(data_map: DatasetMap) -> float:
+    """Estimate the space that moved rows have left in the user's table. It is paid for until the table is shrunk."""
+    row_bytes = _measured_row_bytes(data_map)
+    hot = data_map.totals[Tier.HOT]
+    moved_rows = data_map.totals[Tier.WARM].rows + data_map.totals[Tier.COLD].rows
+    return max(0.0, min(hot.size_bytes - hot.rows * row_bytes, moved_rows * row_bytes))
+
+
+def _row_bytes(data_map: DatasetMap, freed_bytes: float) -> NDArray[np.float64]:
     """Return the average size of a row in each `LifecycleStage`.
 
     For a stage that has no data yet, the size is estimated with the ratio that `tiering plan` assumes.
     """
 
-    def mean_size(first: LifecycleStage, last: LifecycleStage, rows: int = 0, size_bytes: int = 0) -> float:
+    def mean_size(first: LifecycleStage, last: LifecycleStage, rows: int = 0, size_bytes: float = 0) -> float:
         total = data_map.total(
             (data_map.units["stage"] >= first) & (data_map.units["stage"] <= last) & (data_map.units["bytes"] > 0)
         )
         return (total.size_bytes + size_bytes) / (total.rows + rows) if total.rows + rows else 0.0
 
-    hot = mean_size(LifecycleStage.HOT, LifecycleStage.WARM, data_map.when_hot.rows, data_map.when_hot.size_bytes)
+    when_hot = data_map.when_hot
+    hot = mean_size(LifecycleStage.HOT, LifecycleStage.WARM, when_hot.rows, when_hot.size_bytes - freed_bytes)
     compressed = (
         mean_size(LifecycleStage.COMPRESSED, LifecycleStage.COMPRESSED)
         or hot * DEFAULT_SIZE_RATIOS[Transition.COMPRESS]

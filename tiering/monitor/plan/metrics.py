@@ -85,6 +85,11 @@ METRICS = (
     MetricDefinition(
         "run_crashed", "count", "deployment", "1 if a flow run has crashed, and no later one has completed."
     ),
+    MetricDefinition("job_overdue", "count", "deployment", "1 if a job has missed two of its scheduled times."),
+    MetricDefinition("job_failed", "count", "deployment", "1 if a job has failed in an unattended command."),
+    MetricDefinition("service_stopped", "count", "service", "1 if a service that the policy needs does not work."),
+    MetricDefinition("policy_invalid", "count", "", "1 if the policy file is unreadable or invalid."),
+    MetricDefinition("missing_rights", "count", "store", "Metrics that the monitor is not permitted to read."),
     MetricDefinition("dataset_obstacles", "count", "dataset", "Obstacles that pause the moves of a table."),
     MetricDefinition("retention_overdue", "count", "dataset", "1 if rows are past their retention, but do not expire."),
     MetricDefinition("unfinished_operations", "count", "dataset", "Operations on a dataset that stopped halfway."),

@@ -85,15 +85,17 @@ def format_notification(
     title = ", ".join(names) if notification.firing else f"resolved: {', '.join(names)}"
     lines = []
     for name, label in notification.firing:
-        alert = BY_NAME[name]
-        state = states[name, label]
-        detail = (
-            details.get(series_of((name, label)))
-            or f"Current value: {format_metric(METRICS_BY_NAME[alert.metric], state.value)}."
-        )
-        lines.append(f"{_format_key(name, label)}: {alert.text} {shorten_detail(detail)} {alert.remedy_for(label)}")
+        text = describe_alert((name, label), states, details)
+        lines.append(f"{_format_key(name, label)}: {text} {BY_NAME[name].remedy_for(label)}")
     lines += [f"{_format_key(name, label)} is resolved." for name, label in notification.resolved]
     return title, "\n".join(lines)
+
+
+def describe_alert(key: Key, states: AlertStates, details: Mapping[Series, str]) -> str:
+    """Say what is wrong, with the cause or else the metric's value."""
+    alert = BY_NAME[key[0]]
+    value = format_metric(METRICS_BY_NAME[alert.metric], states[key].value)
+    return f"{alert.text} {shorten_detail(details.get(series_of(key)) or f'Current value: {value}.')}"
 
 
 def _format_key(name: str, label: str) -> str:

@@ -38,7 +38,8 @@ UNAUTHORIZED = 13
 
 # Without pg_read_all_stats, other roles' sessions have no type. `numbackends` is public, but also counts autovacuum.
 _SERVER = """
-SELECT may_read, to_regproc('aurora_replica_status') IS NOT NULL,
+SELECT NOT may_read AND EXISTS (SELECT FROM pg_stat_replication WHERE state IS NULL), quote_ident(current_user),
+    to_regproc('aurora_replica_status') IS NOT NULL,
     CASE WHEN may_read THEN (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend')
          ELSE (SELECT sum(numbackends) FROM pg_stat_database) END::float8
     / (current_setting('max_connections')::integer - current_setting('superuser_reserved_connections')::integer
@@ -68,17 +69,17 @@ SELECT server_id, replica_lag_in_msec / 1000.0 FROM aurora_replica_status() WHER
 
 
 def collect_postgres(database: Postgres, name: str, replicas: ReplicaTracker) -> Sample:
-    """Collect connection usage and replication lag. Membership in `pg_monitor` is sufficient."""
+    """Collect connection usage and replication lag. The lag of other roles' replicas needs `pg_read_all_stats`."""
     with database.transaction("inspect", name, read_only=True) as connection:
-        [(may_read, is_aurora, share)] = fetch(connection, _SERVER)
+        [(hides_replicas, role, is_aurora, share)] = fetch(connection, _SERVER)
         start = ServerStart(*fetch(connection, _START)[0])
         rows = fetch(connection, _REPLICAS) + (fetch(connection, _AURORA_READERS) if is_aurora else [])
     lags: dict[str, float | None] = {}
     for replica, lag in rows:  # replicas may share a name
         lags[replica] = None if lag is None else max(lags.get(replica) or 0.0, float(lag))
     values = {Series("connection_pool_utilization", name): share} | replicas.observe(lags, time.monotonic())
-    right = MissingRight(name, "replication_lag", "Grant `pg_monitor` to Tiering's role.")
-    return Sample(values, missing_rights=() if may_read else (right,), starts={name: start})
+    right = MissingRight(name, "replication_lag", f"Run `GRANT pg_read_all_stats TO {role}`.")
+    return Sample(values, missing_rights=(right,) if hides_replicas else (), starts={name: start})
 
 
 def collect_mongo(server: MongoServer, name: str, replicas: ReplicaTracker) -> Sample:

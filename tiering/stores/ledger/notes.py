@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.postgres.connection import execute, fetch_value
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 # Created on first use, because older installations do not have it.
 _CREATE = "CREATE TABLE IF NOT EXISTS tiering.note (name text PRIMARY KEY, content text NOT NULL)"
@@ -19,6 +19,14 @@ def read_note(connection: Connection, name: str) -> str:
     if not fetch_value(connection, "SELECT to_regclass('tiering.note')"):
         return ""
     return str(fetch_value(connection, "SELECT content FROM tiering.note WHERE name = %s", (name,)) or "")
+
+
+def list_notes(connection: Connection, prefix: str) -> dict[str, str]:
+    """Return the texts whose names begin with `prefix`, by the rest of their names."""
+    if not fetch_value(connection, "SELECT to_regclass('tiering.note')"):
+        return {}
+    rows = fetch(connection, "SELECT name, content FROM tiering.note WHERE starts_with(name, %s)", (prefix,))
+    return {name.removeprefix(prefix): content for name, content in rows}
 
 
 def put_note(connection: Connection, name: str, content: str) -> None:
