@@ -1,4 +1,4 @@
-"""Find the deployments on the Prefect server that differ from the policy file, for `tiering doctor`.
+"""Find the deployments on the Prefect server that differ from the policy file.
 
 The policy is compared with what the last deploy recorded in each deployment, not with the current values. An edit in
 Prefect's UI, which a deploy would keep, is therefore no difference. This module does not import Prefect.
@@ -17,25 +17,46 @@ from deployments.edits import full_name, key_of
 from tiering.config.prefect_api import Entry, read_mark
 from tiering.context import load_policies
 from tiering.errors import TieringError
+from tiering.model.watched import Sample, Series
 from tiering.monitor.plan import DoctorRemark, DoctorVerdict
 from tiering.policy.parameters import accepted_values
 from tiering.settings import configured_policies, load_prefect_server
 
 NAMED_MAX = 3
+POLLS = 20
 REMEDY = "Run `tiering deploy`. In containers, apply the policy as described in docs/optional/containers.md."
 
 
 def check_deployments() -> Iterator[DoctorRemark]:
-    """Report each kind of difference between the policy and the deployments, with the deployments that have it."""
-    names_by_difference: dict[str, list[str]] = {}
+    """Report the differences for `tiering doctor`."""
     with suppress(TieringError):  # the checks of Prefect and of the policy report it
-        for name, difference in _compare_with_server():
-            names_by_difference.setdefault(difference, []).append(name)
+        for text in list_differences():
+            yield DoctorRemark("prefect", "deployments", DoctorVerdict.LIMIT, text, REMEDY)
+
+
+def collect_differences() -> Sample:
+    """Count the kinds of difference for the alert DeploymentsOutdated."""
+    series = Series("deployment_differences")
+    texts = list_differences()
+    return Sample({series: float(len(texts))}, details={series: "; ".join(texts)})
+
+
+CHECKS = (("the deployments", collect_differences, POLLS),)
+"""What the monitor, `tiering health` and `tiering doctor` check in this package."""
+
+
+def list_differences() -> list[str]:
+    """Describe each kind of difference between the policy and the deployments, with the deployments that have it."""
+    names_by_difference: dict[str, list[str]] = {}
+    for name, difference in _compare_with_server():
+        names_by_difference.setdefault(difference, []).append(name)
+    texts = []
     for difference, names in names_by_difference.items():
         text = ", ".join(sorted(names)[:NAMED_MAX])
         if len(names) > NAMED_MAX:
             text += f" and {len(names) - NAMED_MAX} more"
-        yield DoctorRemark("prefect", "deployments", DoctorVerdict.LIMIT, f"{text}: {difference}", REMEDY)
+        texts.append(f"{text}: {difference}")
+    return texts
 
 
 def _compare_with_server() -> Iterator[tuple[str, str]]:

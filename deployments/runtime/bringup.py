@@ -92,6 +92,7 @@ BACKGROUND_SERVICES = {
     "gateway": set(),
     "lake-service": set(),  # idle until a dataset has `cold_rows: read`
     "housekeeping": set(),
+    "policy-watch": set(),
 }
 MANUAL_COMMANDS = {"postgresql-log": "stream postgresql", "mongodb-log": "stream mongodb", "heartbeat": "heartbeat"}
 SECRETS = {
@@ -194,6 +195,19 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     stack.state.record_expected([*servers, *([] if external else [SERVER]), FORK_SERVER, *workers])
     times.append(time.monotonic())
     return StartupTimings(*(round(end - begin, 1) for begin, end in zip(times, times[1:], strict=False)))
+
+
+def redeploy(stack_dir: Path, project: Path, report: Report) -> None:
+    """Apply the deployments again while Tiering is running, unless the workers are the user's.
+
+    Those may have another copy of the policy, so only the user knows when it is time to deploy.
+    """
+    stack = Stack(stack_dir)
+    with stack.state.hold_lock(PLATFORM_LOCK):
+        if WORKER in stack.state.expected_processes():
+            _apply_deployments(stack, project, report, ["--pool", WorkerTarget.read(stack.directory).pool])
+        else:
+            report("deployments", "not applied, because the work pool is yours: run `tiering deploy`")
 
 
 def down(stack_dir: Path, report: Report = ignore_report) -> None:

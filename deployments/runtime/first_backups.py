@@ -15,13 +15,15 @@ from datetime import UTC, datetime, timedelta
 from deployments.changes import CREATED, ServerChange
 from tiering.backup import api, sources_to_back_up
 from tiering.config.prefect_api import FIRST_BACKUP_TAG, UNFINISHED, Entry, PrefectServer, read_mark
+from tiering.context.saved_policy import SavedPolicy
 from tiering.errors import TieringError
 from tiering.model.backup import StoreName
 from tiering.process.service import Reporter
-from tiering.settings import Settings, load_settings, require_prefect_server
+from tiering.settings import Settings, configured_policies, load_settings, require_prefect_server
 from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.postgres.connection import Postgres
 
+FIRST_DELAY_SECONDS = 0.1
 POLL_SECONDS = 5.0
 RETRY_SECONDS = 60.0
 STAGGER = timedelta(minutes=1)
@@ -53,8 +55,16 @@ class FirstBackups:
         """
 
     def run(self, stop: threading.Event) -> None:
-        """Poll until every store has a verified backup, or `stop` is set."""
-        delay = POLL_SECONDS
+        """Start the first backups, and again whenever the policy has changed, until `stop` is set."""
+        policy = SavedPolicy(configured_policies())
+        policy.poll()
+        while not stop.wait(POLL_SECONDS):
+            if text := policy.poll():
+                policy.applied = text
+                self._run_until_verified(stop)
+
+    def _run_until_verified(self, stop: threading.Event) -> None:
+        delay = FIRST_DELAY_SECONDS
         last_error = ""
         while delay and not stop.wait(delay):
             try:

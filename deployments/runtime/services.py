@@ -26,7 +26,7 @@ from tiering.process.service import Reporter, Service
 
 NAMES = (
     *("postgresql-log", "mongodb-log", "platform-log", "heartbeat", "log-gaps", "monitor", "mirror"),
-    *("gateway", "lake-service", "housekeeping"),
+    *("gateway", "lake-service", "housekeeping", "policy-watch"),
 )
 RESTART_DELAYS = (DELAY_SECONDS, 300.0)
 STOP_SECONDS_MAX = 12.0
@@ -50,11 +50,12 @@ def make_service(name: str, log: Reporter) -> Service:
 
             return HeartbeatService(log)
         case "monitor":
+            from deployments.drift import CHECKS
             from deployments.runtime.events import emit_alert_events
             from tiering.monitor import load_alert_rules
             from tiering.monitor.api import Monitor
 
-            return Monitor(log, also=partial(emit_alert_events, rules=load_alert_rules()))
+            return Monitor(log, also=partial(emit_alert_events, rules=load_alert_rules()), extra_checks=CHECKS)
         case "mirror":
             from tiering.regions import MirrorService
 
@@ -71,6 +72,10 @@ def make_service(name: str, log: Reporter) -> Service:
             from deployments.runtime.housekeeping import Housekeeping
 
             return Housekeeping(log)
+        case "policy-watch":
+            from deployments.runtime.policy_watch import PolicyWatch
+
+            return PolicyWatch(log)
         case _:
             from deployments.runtime.gaps import GapWatch
 

@@ -188,6 +188,15 @@ groups:
       summary: The policy file is invalid, so no rows are moved or expired.
       description: Correct the file, and check it with `tiering policies lint`.
       runbook: docs/runbooks/alerts.md#policyinvalid
+  - alert: DeploymentsOutdated
+    expr: tiering_deployment_differences > 0
+    for: 600s
+    labels:
+      severity: critical
+    annotations:
+      summary: Prefect's deployments differ from the policy file.
+      description: Run `tiering deploy`. In containers, apply the policy as described in docs/optional/containers.md.
+      runbook: docs/runbooks/alerts.md#deploymentsoutdated
   - alert: ServiceStopped
     expr: tiering_service_stopped > 0
     for: 600s

@@ -42,6 +42,7 @@ SERVICES_ELSEWHERE = {
     "mirror": "RegionFarBehind, which needs two regions",
     "monitor": "MonitorSilent, in tests/flows/test_alerts.py",
     "log-gaps": "it only starts the flow log-gaps early",
+    "policy-watch": "DeploymentsOutdated, in test_with_prefect",
     "housekeeping": "no policy asks for it",
 }
 
@@ -152,3 +153,8 @@ def test_with_prefect(site, stack):
         # ArchiveGap reports what makes the flow log-gaps fail.
         failed = {("RunFailed", job) for job in jobs if job != "log-gaps/all"}
         site.expect(failed, lambda: poll_for_hours(site.directory))
+
+        site.policy.write_text(site.policy.read_text().replace("daily 06:00 UTC", "daily 07:00 UTC"))
+        done = site.tiering("health", "--notify")
+        assert "DeploymentsOutdated: Prefect's deployments differ from the policy file. test-restore/" in done.err
+        assert "DeploymentsOutdated: " in site.posts[-1]["message"]

@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Json, actor, run_in_foreground
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory
-from tiering.cli.schedules import check_deployments
+from tiering.cli.schedules import check_deployments, list_deployment_checks
 from tiering.model.text import plural
 
 alerts_app = typer.Typer(help="List, silence, test and export alerts.", no_args_is_help=True)
@@ -32,7 +32,7 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     from tiering.monitor.plan import DoctorVerdict
 
     with output.progress("checking") as advance:
-        remarks = examine_installation(directory, lambda server: advance(1, server))
+        remarks = examine_installation(directory, lambda server: advance(1, server), list_deployment_checks())
         remarks += check_deployments()
     problems = [remark for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM]
     rows = [(row.server, row.topic, row.verdict, row.text, row.remedy) for row in remarks]
@@ -66,7 +66,7 @@ def monitor(
     """
     from tiering.monitor.api import Monitor
 
-    service = Monitor(output.note, listen, alerts, seconds=math.inf if seconds is None else seconds)
+    service = Monitor(output.note, listen, alerts, seconds=seconds or math.inf, extra_checks=list_deployment_checks())
     document = run_in_foreground(service)
     output.emit(document, as_json, output.Table("firing alerts", ["alert", "subject"], document["ringing"]))  # type: ignore[arg-type]
 
@@ -100,7 +100,7 @@ def health(
         hint = "Set it, and check it with `tiering alerts test`."
         raise errors.SettingsError("send", "the alerts", "TIERING_NOTIFY_URLS is not set", hint)
     try:
-        report = check_health(settings)
+        report = check_health(settings, list_deployment_checks())
     except errors.PolicyError as exc:
         if announces:
             announce_health(settings, report_invalid_policy(exc), output.note)

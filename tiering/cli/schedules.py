@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +15,7 @@ from tiering.cli.common import Json
 from tiering.launch import prefer_our_packages
 
 if TYPE_CHECKING:
+    from tiering.monitor.api import Check
     from tiering.monitor.plan import DoctorRemark
 
 schedules_app = typer.Typer()
@@ -25,6 +27,14 @@ def check_deployments() -> list[DoctorRemark]:
     from deployments import drift
 
     return list(drift.check_deployments())
+
+
+def list_deployment_checks() -> Sequence[Check]:
+    """Return the monitor's checks that are implemented in `deployments`, for the same reason."""
+    prefer_our_packages()
+    from deployments import drift
+
+    return drift.CHECKS
 
 
 @schedules_app.callback(invoke_without_command=True)

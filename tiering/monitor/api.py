@@ -22,6 +22,7 @@ from tiering.backup.api import backed_up_stores
 from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
 from tiering.context.jobs import require_valid_policy
+from tiering.context.saved_policy import SavedPolicy
 from tiering.errors import PolicyError, SettingsError, TieringError
 from tiering.hooks.loader import load_platform
 from tiering.model.backup import StoreName
@@ -64,7 +65,7 @@ from tiering.policy import trading_names
 from tiering.process.service import Reporter, Service
 from tiering.recovery import Notice, last_passed_at, signers_of
 from tiering.regions import open_lag_collector
-from tiering.settings import Settings, load_prefect_server, load_settings, read_variables
+from tiering.settings import Settings, load_prefect_server, load_settings, read_policies, read_variables
 from tiering.stores.ledger.silences import list_silences
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.backups import open_backup_location
@@ -247,17 +248,28 @@ class Monitor(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
+        file = self._settings.policies
+        policy = SavedPolicy(file, read_policies(file))
+        ends_at = math.inf
+        docs = DataDocs(Postgres(self._settings.warm_pg_url, "the ledger"), file)
+        # Deliveries have their own thread, so that a mail server that hangs does not delay polling.
+        with ThreadPoolExecutor(1, "notify") as sender:
+            while True:
+                with self._serve(docs) as poller:
+                    ends_at = min(ends_at, time.monotonic() + self._seconds)
+                    if not self._poll(poller, sender, policy, stop, ends_at):
+                        return
+                self._report("the policy has changed")
+
+    @contextmanager
+    def _serve(self, docs: DataDocs) -> Iterator[Poller]:
+        """Yield a poller for the current policy, and serve its pages meanwhile."""
         settings = self._settings
-        if any(map(trading_names.has_trading_hours, load_policies(settings.policies).datasets)):
+        policies = load_policies(settings.policies)
+        if any(map(trading_names.has_trading_hours, policies.datasets)):
             for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
                 sessions_for(market, datetime.now(UTC))
-        docs = DataDocs(Postgres(settings.warm_pg_url, "the ledger"), settings.policies)
-        # Deliveries have their own thread, so that a mail server that hangs does not delay polling.
-        with (
-            ThreadPoolExecutor(1, "notify") as sender,
-            self.open_poller(POLL_SECONDS) as poller,
-            open_stores(settings, load_policies(settings.policies)) as stores,
-        ):
+        with self.open_poller(POLL_SECONDS) as poller, open_stores(settings, policies) as stores:
             site = MonitorSite(
                 poller, PageSources(settings, stores), _prefect_url(), delivery_problems=self._outbox.problems
             )
@@ -266,21 +278,31 @@ class Monitor(Service):
                 closing(self._marker),  # the first to close: a stop does not wait long for the others
             ):
                 host, port = server.server_address[:2]
+                self._listen = f"{self._listen.rpartition(':')[0]}:{port}"  # a port that was chosen stays
                 threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
                 self._is_listening = True
                 self._marker.touch()
                 self._report(f"watching the stores; http://{str(host)}:{port}")
-                ends_at = time.monotonic() + self._seconds
-                delivery: Future[None] | None = None
-                while not stop.is_set() and time.monotonic() < ends_at:
-                    began_at = time.monotonic()
-                    self._marker.touch()
-                    poller.poll()
-                    if delivery is None or delivery.done():
-                        delivery = sender.submit(self.deliver, time.time())
-                        delivery.add_done_callback(self._report_failure)
-                    stop.wait(max(0.0, min(began_at + POLL_SECONDS, ends_at) - time.monotonic()))
+                yield poller
                 server.shutdown()
+
+    def _poll(
+        self, poller: Poller, sender: ThreadPoolExecutor, policy: SavedPolicy, stop: threading.Event, ends_at: float
+    ) -> bool:
+        """Poll until it is time to stop, or until another policy has been saved. Return True in the second case."""
+        delivery: Future[None] | None = None
+        while not stop.is_set() and time.monotonic() < ends_at:
+            if text := policy.poll():
+                policy.applied = text
+                return True
+            began_at = time.monotonic()
+            self._marker.touch()
+            poller.poll()
+            if delivery is None or delivery.done():
+                delivery = sender.submit(self.deliver, time.time())
+                delivery.add_done_callback(self._report_failure)
+            stop.wait(max(0.0, min(began_at + POLL_SECONDS, ends_at) - time.monotonic()))
+        return False
 
     @contextmanager
     def open_poller(self, every_seconds: float, answer_seconds: float = ANSWER_SECONDS) -> Iterator[Poller]:
@@ -293,7 +315,7 @@ class Monitor(Service):
             closing(Postgres(settings.warm_pg_url, "silences")) as ledger,
             open_all_targets(settings, every_seconds, self._extra_checks) as targets,
         ):
-            self._poller = Poller(
+            poller = Poller(
                 targets,
                 self._notify,
                 lambda: {alert: until.timestamp() for alert, (until, _) in list_silences(ledger).items()},
@@ -303,8 +325,11 @@ class Monitor(Service):
                 self._marker.touched_at(),
                 load_alert_rules(settings.policies),
             )
-            yield self._poller
-            self._poller.save()
+            if self._poller:
+                poller.resume(self._poller)
+            self._poller = poller
+            yield poller
+            poller.save()
 
     def deliver(self, now: float) -> None:
         """Send the notifications that are due, including those that a channel has not accepted before, or ping."""

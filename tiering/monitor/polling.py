@@ -201,6 +201,14 @@ class Poller:
         if notification is not None or time.monotonic() - self._saved_at > SAVE_SECONDS:
             self.save()
 
+    def resume(self, earlier: Poller) -> None:
+        """Continue where a poller with other targets has stopped, so that no notification is repeated."""
+        self.history = earlier.history
+        self.state = replace(earlier.state, rules=self.state.rules)
+        self._sent = earlier._sent
+        self._causes = earlier._causes
+        self._restarts = earlier._restarts
+
     def is_well(self) -> bool:
         """Return whether every target has answered, and no alert is firing unless it is silenced."""
         state = self.state

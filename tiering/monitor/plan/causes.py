@@ -41,6 +41,7 @@ _DEPENDENCIES = {
     "RunsLate": (*_STORES, "prefect"),
     "JobFailed": _STORES,
     "JobOverdue": (*_STORES, "prefect"),
+    "DeploymentsOutdated": ("prefect",),
     "ServiceStopped": _STORES,
     "BackupOverdue": _BACKUP_LOCATIONS,
     "TestRestoreOverdue": _BACKUP_LOCATIONS,

@@ -89,6 +89,7 @@ METRICS = (
     MetricDefinition("job_failed", "count", "deployment", "1 if a job has failed in an unattended command."),
     MetricDefinition("service_stopped", "count", "service", "1 if a service that the policy needs does not work."),
     MetricDefinition("policy_invalid", "count", "", "1 if the policy file is unreadable or invalid."),
+    MetricDefinition("deployment_differences", "count", "", "Ways in which the deployments differ from the policy."),
     MetricDefinition("missing_rights", "count", "store", "Metrics that the monitor is not permitted to read."),
     MetricDefinition("dataset_obstacles", "count", "dataset", "Obstacles that pause the moves of a table."),
     MetricDefinition("retention_overdue", "count", "dataset", "1 if rows are past their retention, but do not expire."),
