@@ -12,7 +12,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import backup_location, output
-from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, run_in_foreground
+from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, is_option_given, run_in_foreground
+from tiering.cli.due_backups import run_due_backups
 from tiering.cli.jobs import open_job_log, run_as_job
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, StoreName
 from tiering.model.text import format_bytes, plural
@@ -172,7 +173,8 @@ def retention(
 
     now = datetime.now(UTC)
     settings, catalogue = api.open_configured_catalogue()
-    with run_as_job("backup-retention", is_whole=apply and not store), output.progress("retention") as advance:
+    job = run_as_job("tiering backups retention", "backup-retention", is_whole=apply and not store)
+    with job, output.progress("retention") as advance:
         outcomes = api.apply_retention(
             settings, catalogue, now, actor(), apply=apply, store=store, progress=advance,
             expire_unreadable=expire_unreadable,
@@ -237,7 +239,10 @@ def accept_loss(
 
 
 def backup(
-    store: Annotated[StoreName, typer.Argument(help="The data store to back up.")],
+    context: typer.Context,
+    store: Annotated[
+        StoreName | None, typer.Argument(help="The data store to back up. Without it, all due work is done.")
+    ] = None,
     kind: Annotated[BackupKind, typer.Option(help="Choose the type of backup to take.")] = BackupKind.FULL,
     source: Annotated[
         str | None,
@@ -264,14 +269,24 @@ def backup(
     The test restore starts a temporary server from the backup and checks its data. With --no-prove, the backup is
     verified by reading it, without a test restore.
 
+    Without a store, the command does what is due according to the policy file: backups, test restores, the deletion of
+    expired backups, and drills. Run it hourly if you use cron instead of Prefect. See docs/optional/cron.md.
+
     Tiering refuses to back up a copy that `tiering restore` created, unless you pass --primary. After pg_upgrade, pass
     --primary so that a restore to `latest` uses the new cluster.
 
     Examples:
         tiering backup postgresql
+        tiering backup
         tiering backup postgresql --kind incremental --no-prove
     """
-    with open_job_log() as log:
+    if store is None:
+        if source or is_primary or any(is_option_given(context, name) for name in ("kind", "proof")):
+            raise typer.BadParameter("name the store that the options apply to", param_hint="STORE")
+        with open_job_log("tiering backup") as log:
+            run_due_backups(log, as_json)
+        return
+    with open_job_log(f"tiering backup {store}") as log:
         jobs = [job for job in log.select("backup", store=store) if _is_backup_of(job, kind)]
         with log.attempt([] if source else jobs):
             entries = _back_up_store(store, kind, source, proof=proof, is_primary=is_primary)
@@ -359,7 +374,7 @@ def verify(
     steps = BackupSteps(settings, catalogue, reads_all=True)
     entries = steps.choose_backups(store, backup_id)
     problems = []
-    with open_job_log() as log:
+    with open_job_log("tiering backups verify") as log:
         for store_name in dict.fromkeys(entry.backup.store for entry in entries):
             with log.attempt(log.select("test-restore", store=store_name) if proof else []) as store_problems:
                 of_store = [entry for entry in entries if entry.backup.store is store_name]

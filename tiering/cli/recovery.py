@@ -13,7 +13,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, parse_time_option, run_in_foreground
-from tiering.cli.jobs import run_as_job
+from tiering.cli.jobs import open_job_log
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
@@ -110,18 +110,21 @@ def drill(
 
     now = parse_time_option(at or None)
     incident_at = now if at else None
-    with run_as_job("region-drill") if regions else run_as_job("dr-drill", tier=tier) as problems:
+    with (
+        open_job_log("tiering drill") as log,
+        log.attempt(log.select("region-drill") if regions else log.select("dr-drill", tier=tier)) as problems,
+    ):
         with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
             report = (
                 _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, incident_at, check)
             )
             advance(1, "done", 1)
         evidence_key = api.store_evidence(report, evidence)
+        title = title_of(report)
+        notices = api.send_notice(Notice(title, summarize_drill(report), report.passed))
+        log.has_notified = True
         if not report.passed:
-            problems.append(title_of(report))
-    title = title_of(report)
-    body = summarize_drill(report)
-    notices = api.send_notice(Notice(title, body, report.passed))
+            problems.append(title)
     document = document_of(report) | {"evidence": evidence_key, "told": notices}
     output.emit(document, as_json, *_drill_tables(report, title))
     for notice in notices:

@@ -40,7 +40,7 @@ def scrub(
     """
     from tiering.recovery import run_scrub
 
-    job = run_as_job("scrub", is_whole=not (dry_run or dataset or location))
+    job = run_as_job("tiering scrub", "scrub", is_whole=not (dry_run or dataset or location))
     with job, open_current_stores() as stores, output.progress("scrubbing") as advance:
         report = run_scrub(
             stores,

@@ -82,12 +82,35 @@ def run_all(
             return moves
 
         result = run_due_work(stores, datasets, clock, actor(), run_stage, is_time_up)
+        if not dataset and not result.out_of_time:
+            _scrub_if_due(log, stores, result)
     for flow, flow_problems in result.upkeep.items():
         if flow == "sweep" or not dataset:
             log.end(log.select(flow), flow_problems)
     for problem in problems:
         result.add_problem(problem)
+    log.add_problems(result.problems)
     _show_result(datasets, new_datasets, result, now, as_json)
+
+
+def _scrub_if_due(log: JobLog, stores: Stores, result: DueWorkResult) -> None:
+    from tiering.model.scrub import BUDGET_GIB
+
+    try:
+        jobs = [job for job in log.select("scrub") if log.is_due(job, at_first=False)]
+        if not jobs:
+            return
+        from tiering.recovery import run_scrub
+
+        with log.attempt(jobs), output.progress("scrubbing"):
+            report = run_scrub(stores, actor(), budget_gib=BUDGET_GIB)
+    except errors.TieringError as exc:
+        result.add_problem(exc)
+        return
+    if report.unrepaired:
+        result.add_problem(f"{report.summary}. See docs/runbooks/damaged-object.md.")
+    else:
+        output.note(report.summary)
 
 
 def start_timer(limit: timedelta | None) -> Callable[[], bool] | None:

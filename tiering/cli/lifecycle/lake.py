@@ -196,7 +196,10 @@ def compact(
     from tiering.lifecycle.maintenance import compact_dataset
 
     results: list[CompactionResult] = []
-    with run_as_job("compact", is_whole=not (dry_run or dataset)) as problems, open_current_stores() as stores:
+    with (
+        run_as_job("tiering compact", "compact", is_whole=not (dry_run or dataset)) as problems,
+        open_current_stores() as stores,
+    ):
         if dry_run:
             warn_if_diverged(stores)
         for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.has_hot_mongo):

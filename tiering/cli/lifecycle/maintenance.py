@@ -184,15 +184,14 @@ def sweep(
     now = parse_time_option(at)
     if dry_run and accept_expiry is not None:
         raise typer.BadParameter("cannot be combined with --dry-run", param_hint="--accept-expiry")
-    with open_current_stores() as stores:
+    with run_as_job("tiering sweep", "sweep", is_whole=not dry_run), open_current_stores() as stores:
         if accept_expiry is not None:
             count = accept_expiries(stores, require_dataset(stores, accept_expiry), actor())
             output.note(f"Accepted the expiry of {plural(count, 'unit')}; the undo window alone applies to them now.")
         confirm_future(
             now, yes or dry_run, "Delete", lambda: _deleted_table(run_sweep(stores, now, "", dry_run=True), True)
         )
-        with run_as_job("sweep", is_whole=not dry_run):
-            results = run_sweep(stores, now, actor(), dry_run=dry_run)
+        results = run_sweep(stores, now, actor(), dry_run=dry_run)
     output.emit({"now": now, "dry_run": dry_run, "swept": results}, as_json, *sweep_tables(results, dry_run=dry_run))
 
 

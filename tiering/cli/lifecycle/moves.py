@@ -93,9 +93,9 @@ def run(
     """Move old rows now, and do all other work that is due.
 
     The command moves old and late rows, deletes the rows that are past their retention, deletes the copies that are no
-    longer needed for undo, and once a week combines small files. It does not need Prefect, and installs whatever is
-    missing. The first time, it shows its plan and asks you. If no store is set, it offers to keep the moved rows in the
-    directory `lake`.
+    longer needed for undo, checks the lake's files once a day, and combines small files once a week. It does not need
+    Prefect, and installs whatever is missing. The first time, it shows its plan and asks you. If no store is set, it
+    offers to keep the moved rows in the directory `lake`.
 
     To do only one kind of work, name it. `to-cold` moves old rows to Parquet files in the lake. `hot-to-warm` moves old
     rows to separate database tables (the warm tier), and `compress` compresses those tables. `merge` moves rows that
@@ -113,7 +113,7 @@ def run(
     """
     now = parse_time_option(at)
     time_limit = _parse_time_limit(max_time)
-    with open_job_log() as log:
+    with open_job_log("tiering run") as log:
         project.settle_policy_file()
         if transition is None:
             due_work.run_all(log, dataset, now if at else None, time_limit, dry_run=dry_run, yes=yes, as_json=as_json)
@@ -149,6 +149,7 @@ def _run_kind(
         result = due_work.run_moves(stores, targets, [kind], now, settings.fan_out, due_work.start_timer(time_limit))
         if log.select(kind):
             due_work.record_moves(log, stores, kind, targets, result)
+    log.add_problems(result.problems)
     _show_run(kind, now, result, as_json)
 
 
