@@ -44,10 +44,12 @@ from deployments.runtime.prefect_settings import (
     SERVER_TUNING,
     minimal_ca_bundle,
 )
+from deployments.runtime.services import STANDBY_VARIABLE
 from tiering import launch
-from tiering.backup import back_up_migrated
+from tiering.backup import back_up_migrated, sources_of
 from tiering.config.prefect_api import URL, PrefectServer, ui_address
 from tiering.config.proxies import exempt_own_servers
+from tiering.context import load_policies
 from tiering.embedded import (
     SERVICES,
     Report,
@@ -70,17 +72,18 @@ from tiering.embedded import (
     stop_process,
     wait_ready,
 )
-from tiering.errors import PolicyError, TransientError
+from tiering.errors import PolicyError, SettingsError, TransientError
+from tiering.model.backup import StoreName
 from tiering.policy.backups import parse_strategy
-from tiering.settings import configured_policies, load_prefect_server, read_policies, read_variables
+from tiering.settings import configured_policies, load_prefect_server, load_settings, read_policies, read_variables
 
 PROJECT = Path(launch.PROJECT)
 """The directory of the shipped prefect.yaml, policies and automations."""
 FORK_SERVER = "resident"
 # Flow runs get these from prefect.yaml, but modules read them once, when the fork server imports them.
 PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
-# The background services and the servers that each uses. If one of those is external, the user runs the service:
-# it would hold a replication slot there, write tables, or store backups of our empty servers beside the user's.
+# The background services and the servers that each uses. If one of those is external, the user runs the service
+# unless the policy has `automatic_setup`, because it would hold a replication slot there or write tables.
 BACKGROUND_SERVICES = {
     "postgresql-log": {"postgres", "s3"},
     "mongodb-log": {"mongo", "s3"},
@@ -169,11 +172,12 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     stack.write_env(project / ".env", more=extra_env | _plugin_variables(project, external), given=given)
     back_up_migrated(stack, project / ".env", report)
     times.append(time.monotonic())
-    services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
-    services = [name for name in services if _service_has_work(stack.unused, name)]
+    standbys = _choose_standbys(project, given)
+    services = [name for name, servers in BACKGROUND_SERVICES.items() if name in standbys or not servers & given]
+    services = [name for name in services if guarded and _service_has_work(stack.unused, name)]
     if not any(env.get("TIERING_GATEWAY_LISTEN") for env in read_variables(project / ".env")):
         services = [name for name in services if name != "gateway"]
-    _start_fork_server(stack, project, services, report)
+    _start_fork_server(stack, project, services, standbys, report)
     if MONITOR in services:
         _write_address(stack, project / ".env", given, "TIERING_MONITOR_EXTERNAL_URL", monitor_url(stack.directory))
     if external is None:
@@ -257,6 +261,20 @@ def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
         if guarded and parse_strategy(read_policies(file), str(file)).stores:
             return WORKERS
     return (WORKER,)
+
+
+def _choose_standbys(project: Path, given: Collection[str]) -> list[str]:
+    """List the services that use an external server, and that the policy's `automatic_setup` lets `up` start."""
+    try:
+        if not load_policies(configured_policies(project / ".env", project)).defaults.automatic_setup:
+            return []
+    except PolicyError:
+        return []
+    names = ["postgresql-log", "heartbeat"]
+    with contextlib.suppress(SettingsError):  # before the first `tiering up`, the embedded servers have no URLs
+        if len(sources_of(load_settings(project / ".env"), StoreName.POSTGRESQL)) > 1:
+            names.remove("postgresql-log")  # each server needs an archiver of its own
+    return [name for name in names if BACKGROUND_SERVICES[name].intersection(given)]
 
 
 def _service_has_work(unused: Collection[str], background_service: str) -> bool:
@@ -456,11 +474,14 @@ def list_manual_services(stack_dir: Path, project: Path) -> list[str]:
     """List the background services that are needed, but that `up` does not start because a server is external."""
     unused = find_unused_services(stack_dir, project)
     given = find_given_services(stack_dir, project / ".env") - unused
-    names = [name for name in MANUAL_COMMANDS if BACKGROUND_SERVICES[name] & given]
+    standbys = _choose_standbys(project, given)
+    names = [name for name in MANUAL_COMMANDS if BACKGROUND_SERVICES[name] & given and name not in standbys]
     return [name for name in names if _service_has_work(unused, name) and _policy_wants_service(project, name)]
 
 
-def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
+def _start_fork_server(
+    stack: Stack, project: Path, services: Collection[str], standbys: Collection[str], report: Report
+) -> None:
     for name, command in MANUAL_COMMANDS.items():
         if (
             services
@@ -484,6 +505,7 @@ def _start_fork_server(stack: Stack, project: Path, services: Collection[str], r
         monitor_settings.LISTEN: monitor_settings.choose_address(stack.state, project),
         **unless_set(project, {"TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"), **_monitor_login(stack)}),
         "TIERING_STACK_DIR": str(stack.directory),
+        STANDBY_VARIABLE: " ".join(standbys),
     }
     socket_file = prefect_home / engine.SOCKET
     socket_file.unlink(missing_ok=True)

@@ -51,7 +51,7 @@ PRELOADED = (
         "tiering.recovery.heartbeat",
         "tiering.monitor.watchdog",
     ),
-    *("deployments.runtime.housekeeping", "deployments.runtime.policy_watch"),
+    *("deployments.runtime.housekeeping", "deployments.runtime.policy_watch", "deployments.runtime.standby"),
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.backup.{store}.backups" for store in ("postgres", "mongo", "redis", "lake", "files")),
 )

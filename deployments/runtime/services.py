@@ -23,11 +23,15 @@ from tiering.errors import TieringError, TransientError
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.text import lines
 from tiering.process.service import Reporter, Service
+from tiering.settings import read_variables
 
 NAMES = (
     *("postgresql-log", "mongodb-log", "platform-log", "heartbeat", "log-gaps", "monitor", "mirror"),
     *("gateway", "lake-service", "housekeeping", "policy-watch"),
 )
+STANDBY_VARIABLE = "TIERING_STANDBY_SERVICES"
+"""Names the services that are wrapped in `StandbyService`, separated by spaces."""
+
 RESTART_DELAYS = (DELAY_SECONDS, 300.0)
 STOP_SECONDS_MAX = 12.0
 STATUS_SECONDS = 0.5
@@ -35,6 +39,14 @@ STATUS_SECONDS = 0.5
 
 def make_service(name: str, log: Reporter) -> Service:
     """Create the service of this name, importing only what it needs."""
+    if name in read_variables()[1].get(STANDBY_VARIABLE, "").split():
+        from deployments.runtime.standby import StandbyService
+
+        return StandbyService(name, log, partial(_make_active_service, name, log))
+    return _make_active_service(name, log)
+
+
+def _make_active_service(name: str, log: Reporter) -> Service:
     match name:
         case "postgresql-log":
             from tiering.backup import ArchiverSupervisor, WalArchiveService

@@ -67,6 +67,9 @@ def test_each_service_that_up_does_not_start_gets_a_unit(tmp_path):
     assert site.tiering("systemd", "--into", ".env").code == 2
     assert not (tmp_path / ".stack").exists()
 
+    site.set_policy(("\nschedules:\n", "\ndefaults: 0.9\nschedules:\n"))
+    assert list_commands(site).keys() == {"tiering", *commands} - {"tiering-heartbeat"}
+
 
 @covers("deployments/runtime/systemd.py:save_units")
 def test_a_saved_unit_names_its_directory_exactly(tmp_path):

@@ -5,10 +5,13 @@ from dotenv import dotenv_values
 from pymongo import MongoClient
 
 from tests.handbook.shop import EXAMPLE_URL, VAULT, open_shop
+from tests.monitor.watched import list_alerts
 from tests.runbooks.lost import new_directory
 from tests.runbooks.pages import Shell, code_block, follows
 from tests.runbooks.unscheduled import write_unscheduled_deployments
 from tests.support.servers.receivers import http_receiver
+from tests.support.wait import IDLE_SECONDS_MAX, wait_until
+from tiering.embedded import Stack, WaitProgress
 
 pytestmark = pytest.mark.slow
 
@@ -60,36 +63,52 @@ def test_the_commands_of_the_quickstart_work(directory):
         shell.follow(page, heading)
 
 
-@follows("../handbook/production", "1. Configure", "2. Install and check", "3. Start the schedules", "4. Start at boot")
+@follows("../handbook/production", "1. Configure", "2. Grant the privileges", "3. Install", "4. Write the service file")
 @follows("../handbook/prefect")
 @follows("../handbook/monitoring")
 def test_the_commands_for_going_to_production_work(fresh_settings):
     page = "../handbook/production"
     with open_shop() as shop, http_receiver() as (webhook_port, _):
         shop.create_tables()
-        shop.shell.run(f"TIERING_HOT_PG_URL={shop.url} tiering init orders --older-than 6mo")
-        shop.shell.follow("../handbook/backups", "Grant the privileges", database="admin")
         keys = {
             "TIERING_S3_URL": fresh_settings.s3_url,
             "TIERING_S3_ACCESS_KEY": fresh_settings.s3_access_key.get_secret_value(),
             "TIERING_S3_SECRET_KEY": fresh_settings.s3_secret_key.get_secret_value(),
         }
-        shell = Shell(shop.directory, prepared=False, variables=keys)
+        shell = shop.shell
         servers = {
             "postgresql://owner:password@db.example.com/shop": shop.url,
             "acme-lake": fresh_settings.lake_bucket,
             "jsons://alerts.example.com/tiering": f"json://127.0.0.1:{webhook_port}",
         }
         shell.follow(page, "1. Configure", fill=servers | shop.places(VAULT))
-        shop.edit_policy(page, "1. Configure")
-        shell.follow(page, "2. Install and check")
-        shell.follow(page, "3. Start the schedules")
+        with (shop.directory / ".env").open("a") as settings:
+            settings.writelines(f"{name}={value}\n" for name, value in keys.items())
+        shell.follow(page, "2. Grant the privileges", fill={"db.example.com": f"127.0.0.1:{shop.port}"})
+        shell.follow(page, "3. Install")
+        shell.follow(page, "4. Write the service file")
+        assert [unit.name for unit in shop.directory.glob("units/*")] == ["tiering.service"]
+
+        # The test cannot enable the service. A heartbeat that is left from the trial must not disturb its `up`.
+        shop.start_service("../handbook/drills", "Set your objectives")
+        wait_until(lambda: shop.sql("SELECT 1 FROM pg_tables WHERE tablename = 'heartbeat'"), "the trial's heartbeat")
         for heading in ("Open the UI", "Run a move"):
             shell.follow("../handbook/prefect", heading)
+        assert shop.sql("SELECT count(*) FROM orders") == [(1464,)]
+        assert "waiting: another process" in (shop.directory / ".stack/logs/heartbeat.log").read_text()
+        shop.stop_services()
+
+        stack = Stack(shop.directory / ".stack")
+        progress = WaitProgress(lambda: stack.state.pids(stack.state.processes()), idle_seconds_max=IDLE_SECONDS_MAX)
+        proven = "SELECT DISTINCT store FROM tiering.backup WHERE state = 'PROVEN'"
+        assert not progress.wait(lambda: len(shop.sql(proven)) == 3), "the first backups"
+        shell.run("tiering backup lake")  # the first one may be older than the move
+        shop.wait_archived()
+        assert list_alerts(shell.run("tiering health --json", None).json) == set()
+        shell.run("prefect deployment run dr-drill/tier-1 --watch")
         for heading in ("Check from a terminal", "Respond to an alert"):
             shell.follow("../handbook/monitoring", heading)
-        shell.follow(page, "4. Start at boot")
-        assert shop.sql("SELECT count(*) FROM orders") == [(1464,)]
+        shell.run("tiering down")
 
 
 def test_up_saves_an_exported_url_so_that_a_new_terminal_finds_the_moved_rows():

@@ -26,7 +26,7 @@ def parse(head="", shop=(), orders=(), **others):
 def test_the_defaults_of_0_9_select_calendar_ages(value):
     policies = parse(f"defaults: {value}")
     assert policies.defaults.age_from is AgeFrom.CALENDAR
-    assert policies == parse("age_from: calendar\nquery_engine: auto\nstrict_exit_codes: true")
+    assert policies == parse("age_from: calendar\nquery_engine: auto\nstrict_exit_codes: true\nautomatic_setup: true")
     assert policies.version != parse().version
 
 

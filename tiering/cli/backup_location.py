@@ -22,12 +22,10 @@ def init(as_json: Json = False) -> None:
     Examples:
         tiering backups init
     """
-    from tiering.onboarding import create_missing_backup_key, prepare_backup_location
+    from tiering.onboarding import NEW_KEY_NOTE, create_missing_backup_key, prepare_backup_location
 
     if create_missing_backup_key():
-        output.note(
-            "Saved a new TIERING_BACKUP_KEY in .env. Copy it to another machine: no backup can be restored without it."
-        )
+        output.note(NEW_KEY_NOTE)
     document = {"location": prepare_backup_location()}
     output.emit(document, as_json, output.record_table("ready for backups", document))
 

@@ -30,6 +30,7 @@ SECTIONS = {
     "Get started": {
         "init": "init:init",
         "up": "startup:up",
+        "grants": "grants:grants",
         "install": "lifecycle.maintenance:install",
         "status": "startup:status",
         "down": "startup:down",

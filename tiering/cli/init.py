@@ -85,6 +85,9 @@ def init(
             help="Without --older-than, move the rows that are this much older than the table's newest row.",
         ),
     ] = "1y",
+    with_backups: Annotated[
+        bool, typer.Option("--backups", help="Also draft backups, and a weekly drill that restores them.")
+    ] = False,
     at: PreviewAt = None,
     as_json: Json = False,
 ) -> None:
@@ -104,6 +107,8 @@ def init(
     Examples:
         tiering init orders --older-than 90d
         tiering init --older-than 1y
+        tiering init orders --older-than 90d --backups
+        tiering init --backups
         tiering init public.orders --older-than 6mo --time-column placed_at
         tiering init orders --add-to policies.yaml
     """
@@ -119,6 +124,9 @@ def init(
     age = MoveAge(parse_span(after)) if older_than is None else MoveAge(parse_span(older_than), is_calendar=True)
     if zone not in available_timezones() - {"localtime"}:
         raise typer.BadParameter("write an IANA name, such as UTC or Asia/Shanghai", param_hint="--zone")
+    if with_backups and not (names or force or older_than) and (add_to or file).exists():
+        _add_backups(add_to or file, as_json)
+        return
     existing = None
     if add_to:
         _check_addition(context, names)
@@ -144,12 +152,24 @@ def init(
         cause = f"{file} has that already{', and it has moved rows' if existing.kept_names else ''}"
         raise errors.BadArgument("draft", ", ".join(request.names), cause, "To change its rules, edit the file.")
     if existing:
-        _add_datasets(existing, DraftReport(candidates, age, now, existing.policies.prices), as_json)
+        _add_datasets(existing, DraftReport(candidates, age, now, existing.policies.prices), with_backups, as_json)
         return
     prices = load_policies(Path(PROJECT, "deployments/policies.yaml")).prices
-    _write_draft(file, DraftReport(candidates, age, now, prices), request, as_json)
+    _write_draft(file, DraftReport(candidates, age, now, prices), request, with_backups, as_json)
     if not postgres and any(candidate.is_ready for candidate in candidates):
         output.note(LEDGER_HINT)
+
+
+def _add_backups(file: Path, as_json: bool) -> None:
+    """Add the backups to a policy file, and name the next step. With `as_json`, that is the command's whole result."""
+    from tiering.cli.project import HOT_URL
+    from tiering.onboarding import add_backups
+    from tiering.settings import load_url
+
+    names = add_backups(file, load_url(HOT_URL))
+    output.note(f"Added {' and '.join(names)} to {file}." if names else f"{file} has a backup_strategy already.")
+    output.note(_describe_next_step(file, "tiering grants"))
+    output.emit({"file": str(file), "added": names}, as_json)
 
 
 def _check_addition(context: typer.Context, names: list[str] | None) -> None:
@@ -167,7 +187,7 @@ def _file_exists_error(file: Path, names: list[str] | None) -> errors.BadArgumen
     return errors.BadArgument("write", str(file), "the file already exists", hint)
 
 
-def _write_draft(file: Path, report: DraftReport, request: DraftRequest, as_json: bool) -> None:
+def _write_draft(file: Path, report: DraftReport, request: DraftRequest, with_backups: bool, as_json: bool) -> None:
     from tiering.cli.project import find_policy_file
     from tiering.onboarding import require_moved_datasets_kept
     from tiering.onboarding.plan import draft_policy
@@ -195,6 +215,8 @@ def _write_draft(file: Path, report: DraftReport, request: DraftRequest, as_json
         output.note(f"No table or collection has {size} or more. Pass a table's name, or lower --min-mb.")
     elif not dataset_count:
         output.note(f"Remove the obstacles, and run the command again{' with --force' if is_written else ''}.")
+    elif with_backups:
+        _add_backups(file, as_json=False)
     else:
         output.note(_describe_next_step(file))
     if request.has_new_defaults and not (is_written and _has_all_named(report, request)):
@@ -205,7 +227,7 @@ def _has_all_named(report: DraftReport, request: DraftRequest) -> bool:
     return not request.names or all(candidate.is_ready for candidate in report.candidates)
 
 
-def _add_datasets(existing: ExistingPolicy, report: DraftReport, as_json: bool) -> None:
+def _add_datasets(existing: ExistingPolicy, report: DraftReport, with_backups: bool, as_json: bool) -> None:
     file = existing.policies.file
     added = existing.add(report.candidates)
     if added:
@@ -220,18 +242,20 @@ def _add_datasets(existing: ExistingPolicy, report: DraftReport, as_json: bool) 
         output.emit(report.build_document(file) | {"added": added}, as_json)
     else:
         report.print_summary(with_sizes=False)
-    if added:
+    if with_backups:
+        _add_backups(Path(file), as_json=False)
+    elif added:
         output.note(_describe_next_step(Path(file)))
     if blocked := ", ".join(candidate.name for candidate in report.candidates if not candidate.is_ready):
         output.exit_on_problems([f"Not added: {blocked}. Remove the obstacles, and run it again."], output.DIFFERENCES)
 
 
-def _describe_next_step(file: Path) -> str:
+def _describe_next_step(file: Path, command: str = "tiering run") -> str:
     from tiering.cli.project import find_policy_file
 
     if file.resolve() == find_policy_file().resolve():
-        return "Next: `tiering run`"
-    return f"Next: `export TIERING_POLICIES={shlex.quote(str(file))}`, and then `tiering run`"
+        return f"Next: `{command}`"
+    return f"Next: `export TIERING_POLICIES={shlex.quote(str(file))}`, and then `{command}`"
 
 
 def _parse_time_columns(values: list[str], names: list[str]) -> dict[str, str]:

@@ -108,9 +108,9 @@ def systemd_unit(
 ) -> None:
     """Generate the systemd units that start Tiering at boot.
 
-    The unit tiering.service runs `tiering up --foreground` in the current directory, as the current user. If you use
-    your own database servers, tiering.service starts further systemd units that archive the WAL and oplog and write the
-    heartbeat. Without --into, the command prints only tiering.service. See docs/reference/unattended.md.
+    The unit tiering.service runs `tiering up --foreground` in the current directory, as the current user. It starts
+    further units for any archiver or heartbeat that `tiering up` does not run itself. Without --into, the command
+    prints only tiering.service. See docs/reference/unattended.md.
 
     Examples:
         tiering systemd --into units

@@ -28,8 +28,11 @@ class Defaults:
     Attributes:
         age_from: None if the policy does not choose. Ages then count from the newest row.
         strict_exit_codes: Whether `up` fails if a service does not start, and `doctor` if an alert fires.
+        automatic_setup: Whether `install` sets up the backups, and `up` runs the WAL archiver and the heartbeat also on
+            the user's own servers.
     """
 
     age_from: AgeFrom | None = None
     query_engine: QueryEngine = QueryEngine.DUCKDB
     strict_exit_codes: bool = False
+    automatic_setup: bool = False

@@ -1,3 +1,4 @@
+from .backup_key import NEW_KEY_NOTE as NEW_KEY_NOTE
 from .backup_key import create_missing_backup_key as create_missing_backup_key
 from .buckets import EXPIRY_HINT as EXPIRY_HINT
 from .buckets import describe_expiry as describe_expiry
@@ -12,6 +13,9 @@ from .lake_directory import initialize_lake as initialize_lake
 from .lake_directory import require_suitable_stores as require_suitable_stores
 from .moved_datasets import require_moved_datasets_kept as require_moved_datasets_kept
 from .plan.time_columns import TimeColumn as TimeColumn
+from .production import add_backups as add_backups
+from .production import list_grants as list_grants
+from .production import set_up_backups as set_up_backups
 from .stores.sampling import infer_time_field as infer_time_field
 from .uninstall import find_uninstall_obstacles as find_uninstall_obstacles
 from .uninstall import is_installed as is_installed

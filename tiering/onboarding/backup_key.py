@@ -10,6 +10,9 @@ from tiering.settings import ENV_FILE, load_recovery_settings, read_variables
 from tiering.stores.objects.backups import open_backup_location
 
 BACKUP_KEY = "TIERING_BACKUP_KEY"
+NEW_KEY_NOTE = (
+    "Saved a new TIERING_BACKUP_KEY in .env. Copy it to another machine: no backup can be restored without it."
+)
 
 
 def create_missing_backup_key() -> bool:

@@ -16,7 +16,11 @@ from tiering.policy.reader import PolicyKey
 KEY = "defaults"
 AGE_FROM = "age_from"
 
-RELEASES = {"0.9": Defaults(age_from=AgeFrom.CALENDAR, query_engine=QueryEngine.AUTO, strict_exit_codes=True)}
+RELEASES = {
+    "0.9": Defaults(
+        age_from=AgeFrom.CALENDAR, query_engine=QueryEngine.AUTO, strict_exit_codes=True, automatic_setup=True
+    )
+}
 """The defaults that each value of the key selects, oldest first. A released entry never changes."""
 
 LATEST = list(RELEASES)[-1]
@@ -41,6 +45,7 @@ _READERS: dict[str, Callable[[object, PolicyKey], Any]] = {
     AGE_FROM: read_age_from,
     "query_engine": _read_query_engine,
     "strict_exit_codes": _read_switch,
+    "automatic_setup": _read_switch,
 }
 """The top-level keys that override one default each. They are named after the fields of `Defaults`."""
 

@@ -65,6 +65,7 @@ UNDECLARED = {
         adopt survey, adopt verify, query, files list, files get, lake tables, lake serve, plan, explain, results list,
         results show, gateway status, objects list, objects status, hold list, backups list, evidence verify,
         evidence list, evidence key, regions, preload show, sessions show, scale show, scale plan, health, doctor,
+        grants,
         fsck, alerts list, alerts rules, alerts dashboard""",
 }
 

@@ -62,7 +62,7 @@ def install(
     """Create the tables and S3 buckets that the policy file needs.
 
     The command creates the tables in which Tiering records where moved data is. You can safely run the command again at
-    any time.
+    any time. With `defaults: 0.9`, it also prepares the key, the location and the server programs for backups.
 
     If a table in the policy file does not exist, Tiering creates it from the SQL file that its `schema:` key specifies.
     The tables of the built-in policy are created without an SQL file from you. If a table does not exist and has no
@@ -75,12 +75,13 @@ def install(
         tiering install
         tiering install --class history
     """
-    from tiering.onboarding import install_policy
+    from tiering.onboarding import install_policy, set_up_backups
     from tiering.settings import load_settings
     from tiering.stores.ledger.sql_settings import choose_sql_settings
 
     now = parse_time_option(at)
     project.settle_policy_file()
+    set_up_backups(load_settings(), output.note)
     with open_current_stores() as stores:
         installed = install_policy(
             load_settings(),

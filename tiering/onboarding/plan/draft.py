@@ -26,6 +26,8 @@ If the first moves need at least this much extra disk, it proposes a fifth of th
 
 DEFAULTS_LINE = "defaults: 0.9  # use the defaults of this release; for example, ages count from today\n\n"
 
+NO_BACKUPS_LINE = "# There are no backups without a section `backup_strategy`. `tiering init --backups` adds one."
+
 _HEADER_TEMPLATE = """\
 # Drafted by `tiering init`. Keep only the datasets whose old rows your application no longer reads or changes:
 # a row that has moved is in `tiering query`, and no longer in its table. `tiering untier` brings it back.
@@ -42,7 +44,7 @@ sweep:
 
 # Example prices, for estimates only.
 {prices}
-# There are no backups without a section `backup_strategy` (docs/reference/policies.md).
+{no_backups}
 
 datasets:"""
 
@@ -57,7 +59,7 @@ def draft_policy(candidates: Sequence[TieringCandidate], age: MoveAge, now: date
     values["defaults"] = DEFAULTS_LINE if age.is_calendar else ""
     extra_gb = sum(estimate_saving(candidate, age, now, prices).extra_bytes for candidate in candidates) // 10**9
     values["budget"] = f"{max(BUDGET_GB_MIN, extra_gb // 5)}GB" if extra_gb >= BUDGET_GB_MIN else "none"
-    lines = [_HEADER_TEMPLATE.format(**values, prices=dump_yaml("prices", section))]
+    lines = [_HEADER_TEMPLATE.format(**values, no_backups=NO_BACKUPS_LINE, prices=dump_yaml("prices", section))]
     for candidate in candidates:
         saving = estimate_saving(candidate, age, now, prices)
         for member in candidate.family:
