@@ -66,6 +66,7 @@ def test_a_missing_backup_is_reported_by_all_three_and_stops_the_ping(project):
 def test_commands_keep_their_jobs_from_being_overdue(project):
     project.install()
     assert project.alerts() == set(), "the jobs are new"
+    assert "job_overdue" not in project.tiering("health", code=None).stderr, "it was checked"
     project.tiering("sweep")
     project.age_job_records()
     overdue = {("JobOverdue", job) for job in JOBS}

@@ -93,6 +93,7 @@ def health(
         tiering health --notify
     """
     from tiering.monitor import announce_health, check_health, report_invalid_policy
+    from tiering.monitor.plan import ONLY_ON_FAULTS
     from tiering.settings import load_settings
 
     settings = load_settings()
@@ -118,7 +119,8 @@ def health(
     document = {"numbers": rows, "metrics": metrics, "silent": report.silent, "missing_rights": report.missing_rights}
     document["alerts"] = [{"alert": name, "of": label} for name, label in sorted(report.alerts)]
     output.emit(document, as_json, *tables)
-    if not as_json and (unknown := [name for name, values in metrics.items() if not values and name != "silence"]):
+    unknown = [name for name, values in metrics.items() if not values and name not in ONLY_ON_FAULTS]
+    if unknown and not as_json:
         output.note(f"No data for: {', '.join(unknown)}.")
     output.exit_on_problems(report.alert_texts, output.DIFFERENCES)
     if not is_announced:

@@ -8,6 +8,7 @@ from .data_map import TIERS as TIERS
 from .data_map import DatasetMap as DatasetMap
 from .doctor import DoctorRemark as DoctorRemark
 from .doctor import DoctorVerdict as DoctorVerdict
+from .metrics import ONLY_ON_FAULTS as ONLY_ON_FAULTS
 from .notices import Notification as Notification
 from .rules import write_rules as write_rules
 from .running_cost import RunningCost as RunningCost

@@ -125,6 +125,12 @@ METRICS = (
 )
 BY_NAME = {metric.name: metric for metric in METRICS}
 
+ONLY_ON_FAULTS = (
+    *("silence", "run_failed", "run_crashed", "job_overdue", "job_failed", "service_stopped", "missing_rights"),
+    *("dataset_obstacles", "unfinished_operations", "dataset_quarantines", "damaged_objects", "repaired_objects"),
+)
+"""The metrics that have no value while all is well."""
+
 RATES = {
     "evicted_keys": "eviction_rate",
     "expired_keys": "key_expiration_rate",
