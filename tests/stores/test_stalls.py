@@ -1,5 +1,6 @@
 """Outside a flow run too, a request runs for as long as it makes progress, and is ended when it makes none."""
 
+import io
 import os
 import signal
 import threading
@@ -8,6 +9,7 @@ from datetime import UTC, datetime
 from urllib.parse import urlsplit
 
 import pytest
+from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
@@ -96,6 +98,20 @@ def test_a_vacuum_outlasts_the_limit_and_the_owners_timeouts(database):
             execute(connection, f"ALTER DATABASE {connection.info.dbname} SET {setting}")
     vacuum_table(database, "public.wide", truncates=False)
     assert run(database, f"SELECT FROM pg_class WHERE relname = 'wide' AND relpages = {LONG_SECONDS * 125}") == 1
+
+
+@pytest.mark.slow
+def test_a_copy_under_a_switched_role_outlasts_the_limit(database):
+    with database.transaction("create", "roles") as connection:
+        name = connection.info.dbname
+        execute(connection, f"CREATE ROLE {name}_app; CREATE ROLE {name}_login LOGIN PASSWORD 'p' IN ROLE {name}_app")
+        execute(connection, f"ALTER ROLE {name}_login SET role = {name}_app")
+    url = SecretStr(make_dsn(database.url.get_secret_value(), user=f"{name}_login", password="p"))
+    rows = io.StringIO()
+    with closing(Postgres(url, "hot")) as switched, switched.transaction("copy", "rows") as connection:
+        slow_rows = f"SELECT pg_sleep(0.1) FROM generate_series(1, {20 * LONG_SECONDS})"
+        connection.cursor().copy_expert(f"COPY ({slow_rows}) TO STDOUT", rows)
+    assert rows.getvalue() == "\n" * 20 * LONG_SECONDS
 
 
 @pytest.mark.slow

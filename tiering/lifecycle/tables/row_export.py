@@ -11,6 +11,7 @@ that this route shares with the export of TimescaleDB chunks.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -48,6 +49,8 @@ from tiering.stores.postgres.locks import await_holders
 from tiering.stores.postgres.pieces import DividedTable, count_pieces
 from tiering.stores.postgres.rows import in_place
 from tiering.stores.postgres.value_sizes import has_toast_data
+
+log = logging.getLogger(__name__)
 
 _GAVE_WAY = "another session was waiting for one of its locks"
 
@@ -185,6 +188,10 @@ def _giving_way(context: MoveContext) -> Iterator[tuple[MoveContext, LockWatcher
         watcher.stop()
         if watcher.has_given_way:
             raise _changed(context, _GAVE_WAY) from exc
+        if watcher.failure:
+            cause = f"Tiering cannot watch whether other sessions wait for its locks: {watcher.failure}"
+            log.warning("The export of %s is cancelled, because %s", context.unit.name, cause)
+            raise _changed(context, cause) from exc
         raise
     finally:
         watcher.stop()

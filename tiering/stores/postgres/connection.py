@@ -243,6 +243,9 @@ def _describe_server(exc: psycopg2.Error) -> str:
     return f"PostgreSQL at {dsn.get('host', 'localhost')}:{dsn.get('port', 5432)}"
 
 
+Around = Callable[[Connection], contextlib.AbstractContextManager[object]]
+
+
 class Postgres:
     """A thread-safe pool of connections to one PostgreSQL database. It connects on first use.
 
@@ -256,13 +259,18 @@ class Postgres:
         self._pool = ConnectionPool(self._connect)
         self._activity = current_activity.get()  # the run that uses it, which the threads of its steps do not know
         self._first_statement = ""
+        self._around: Around = contextlib.nullcontext
 
     def __repr__(self) -> str:
         return f"Postgres({self.name})"
 
-    def with_first_statement(self, statement: str) -> Postgres:
-        """Return the same database and pool, but begin each transaction and snapshot with `statement`."""
+    def with_first_statement(self, statement: str, around: Around = contextlib.nullcontext) -> Postgres:
+        """Return the same database and pool, but begin each transaction and snapshot with `statement`.
+
+        The context manager `around` is called with the connection, and is left before the commit.
+        """
         database = copy.copy(self)
+        database._around = around
         database._first_statement = statement
         return database
 
@@ -316,7 +324,8 @@ class Postgres:
                     execute(connection, self._first_statement)
                 if lock_timeout_ms is not None:
                     limit_blocking(connection, lock_timeout_ms=lock_timeout_ms)
-                yield connection
+                with self._around(connection):
+                    yield connection
                 connection.commit()
             except BaseException as exc:
                 with contextlib.suppress(psycopg2.Error):
@@ -336,7 +345,8 @@ class Postgres:
                 connection.set_session(isolation_level="REPEATABLE READ", readonly=True)
                 if self._first_statement:
                     execute(connection, self._first_statement)
-                yield connection
+                with self._around(connection):
+                    yield connection
                 connection.rollback()  # also undoes the session settings of COPY
             except BaseException:
                 connection.close()

@@ -130,7 +130,7 @@ class ServerWatchdog:
         poller = select.poll()
         poller.register(self._connection, select.POLLIN)
         if poller.poll(_ANSWER_MS):  # for "armed": an earlier cancellation would be lost
-            request = threading.Thread(target=_request_cancel, args=(pq.get_cancel(address),), daemon=True)
+            request = threading.Thread(target=request_cancel, args=(pq.get_cancel(address),), daemon=True)
             request.start()
             request.join(_ANSWER_MS / 1000)  # a request that is still under way could hit the next statement
             while not request.is_alive() and poller.poll(_ANSWER_MS) and pq.consume_input(address):
@@ -141,7 +141,7 @@ class ServerWatchdog:
         self.close()
 
 
-def _request_cancel(request: int) -> None:
+def request_cancel(request: int) -> None:
     """Send a cancel request through libpq, which needs no free connection.
 
     The request has no timeout, and psycopg2's own cancel method would hold the GIL meanwhile.

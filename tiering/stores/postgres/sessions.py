@@ -59,6 +59,10 @@ _NOT_REUSED = " AND a.backend_start < now() - (ours.age - 5) * interval '1 secon
 """An SQL condition that excludes backends younger than Tiering's connection, which have merely reused its PID."""
 
 _PROBE_SETTINGS = {"statement_timeout": f"{ANSWER_SECONDS}s", "jit": "off"}
+AS_LOGIN_ROLE = "SET LOCAL ROLE NONE; "
+"""A prefix for a statement about Tiering's own sessions, which a role from `ALTER ROLE … SET role` can neither see nor
+terminate.
+"""
 
 _lock = threading.Lock()
 _watched: weakref.WeakKeyDictionary[Connection, _WatchedSession] = weakref.WeakKeyDictionary()
@@ -209,7 +213,8 @@ def inspect_program(connection: Connection, url: SecretStr, application_name: st
     The sessions are found by their `application_name`. `connection` must be in autocommit mode.
     """
     with connection.cursor() as cursor:
-        cursor.execute(f"{_SAMPLE} WHERE a.application_name = %s AND a.leader_pid IS NULL", (application_name,))
+        statement = f"{AS_LOGIN_ROLE}{_SAMPLE} WHERE a.application_name = %s AND a.leader_pid IS NULL"
+        cursor.execute(statement, (application_name,))
         return _summarize_samples(_describe_session(connection, url).server, cursor.fetchall())
 
 
@@ -288,7 +293,7 @@ def _query_servers(sessions: Sequence[OpenSession], statement: str) -> dict[Reac
                 del dsn["hostaddr"]
             with closing(open_session(dsn, _PROBE_SETTINGS)) as connection, connection.cursor() as cursor:
                 ages = [time.monotonic() - session.known_since for session in own_sessions]
-                cursor.execute(statement, ([session.pid for session in own_sessions], ages))
+                cursor.execute(AS_LOGIN_ROLE + statement, ([session.pid for session in own_sessions], ages))
                 results[server] = _ServerAnswer(cursor.fetchall())
         except (psycopg2.Error, SettingsError) as exc:
             # A refused login, such as one too many for the role, has no SQLSTATE.

@@ -28,6 +28,7 @@ from tiering.backup.stores.postgres.programs import PgTools
 from tiering.stores.activity import record_store_call
 from tiering.stores.postgres.connection import KEEPALIVES, fetch, fetch_value
 from tiering.stores.postgres.liveness import watch_program
+from tiering.stores.postgres.sessions import AS_LOGIN_ROLE
 from tiering.stores.postgres.urls import parse_url
 
 _POLL_SECONDS = 5.0
@@ -233,7 +234,7 @@ def _await_session(future: Future[None], observer: Connection, session: str) -> 
     An index can take hours to build, during which only the server knows that the restore is not hung.
     """
     while not wait([future], _POLL_SECONDS).done:
-        if fetch(observer, _IS_WORKING, (session,)):
+        if fetch(observer, AS_LOGIN_ROLE + _IS_WORKING, (session,)):
             record_store_call()
     future.result()
 

@@ -28,6 +28,9 @@ _OBSTACLES = """
     SELECT CASE
         WHEN relhasrules OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 8 <> 0)
             THEN 'a foreign key refers to it, or it has a rule or a DELETE trigger'
+        WHEN NOT has_function_privilege(session_user, 'pg_terminate_backend(int, bigint)', 'EXECUTE')
+            THEN format('the role %%I may not call pg_terminate_backend, so it cannot give way to your application',
+                        session_user)
         ELSE (SELECT format('its column %%I has the type %%s, which is neither built in nor an enum', attname,
                             format_type(atttypid, NULL))
               FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
