@@ -20,6 +20,7 @@ from sqlalchemy import make_url
 from tests.support.setups.access_client import EASY, one_redis, run, until_values_are_taken
 from tests.support.setups.installation import Installation
 from tests.support.setups.killed_writer import run_and_kill, write_and_kill
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import open_access, open_sync_access
 from tiering.access.codec import encode
@@ -294,11 +295,20 @@ def test_a_role_that_cannot_see_erasures_leaves_the_journal(bank):
         with pytest.raises(errors.PermanentError, match="Grant SELECT on tiering.erasure"):
             access.recover(60)
         access.write("accounts", [account(2, 2)], mode="analytical")
+        assert bank.balances() == {2: 2}, "a row that cannot be compared with the erasures is not buffered"
         assert access.flush(60)
-        assert bank.balances() == {2: 2}
         bank.sql(f"GRANT SELECT ON tiering.erasure, tiering.move, tiering.trash TO {role}")
         assert access.recover(60)
-    assert bank.balances() == {1: 1, 2: 2}
+
+        access.write("accounts", [account(3, 3)], mode="analytical")
+        assert access.flush(60)
+        bank.sql(f"REVOKE SELECT ON tiering.erasure FROM {role}")
+        access.write("accounts", [account(4, 4)], mode="analytical")
+        assert not access.flush(3), "the row waits until it can be checked"
+        bank.erase("person-4")
+        bank.sql(f"GRANT SELECT ON tiering.erasure TO {role}")
+        wait_until(access.rejected)
+    assert bank.balances() == {1: 1, 2: 2, 3: 3}
 
 
 @pytest.mark.slow

@@ -434,6 +434,9 @@ class Access(ClientParts):
         if mode not in ("real_time", "analytical", "archival"):
             hint = "Use one of real_time, analytical, archival."
             raise errors.PermanentError("write", dataset, f"there is no such mode: {mode}", hint)
+        is_unchecked = mode == "analytical" and definition.subject and not self._rejected.is_buffering_allowed
+        if is_unchecked and not await self._rejected.may_buffer_personal_rows():
+            mode = "real_time"
         with self._calls.time_call(mode):
             if mode == "real_time":
                 return await self._behind.write_after_backlog(self._writing.write, definition, rows, seconds)

@@ -98,19 +98,29 @@ class RejectedRows:
         self._policies = policies
         self._ledger = ledger
         self._has_warned = False
+        self.is_buffering_allowed = False
 
     async def erased_since(self, since: float) -> ErasedPeople:
-        """Return the people whose data was erased after the time `since`.
+        """Return the people whose data was erased after the time `since`. Raises like `AsyncPostgres.fetch`."""
+        return await erased_since(self._ledger, since, LEDGER_SECONDS)
 
-        If the database role may not read the erasure records, log an error once, and return an empty result.
-        """
+    async def may_buffer_personal_rows(self) -> bool:
+        """Return False while the role may not read the erasures, which the flush must compare buffered rows with."""
         try:
-            return await erased_since(self._ledger, since, LEDGER_SECONDS)
+            await self.erased_since(time.time())
         except errors.AccessDenied as exc:
-            if not self._has_warned:
-                log.error("buffered rows cannot be checked for erasures; grant SELECT on tiering.erasure: %s", exc)
-            self._has_warned = True
-            return ErasedPeople([])
+            self._warn_once(exc)
+            return False
+        except errors.TransientError:
+            pass  # buffering is meant for outages, and the flush waits until it can read the erasures
+        self.is_buffering_allowed = True
+        return True
+
+    def _warn_once(self, exc: errors.AccessDenied) -> None:
+        if not self._has_warned:
+            text = "personal rows are neither buffered nor removed from %s; grant SELECT on tiering.erasure: %s"
+            log.error(text, files.FILE_NAME, exc)
+        self._has_warned = True
 
     async def keep(
         self, directory: Path, record: JournalRecord, problems: Mapping[int, str], erased: ErasedPeople
@@ -131,7 +141,11 @@ class RejectedRows:
     async def scrub(self) -> None:
         """Remove from the `rejected.jsonl` files the rows of people who were erased after writing them."""
         if await asyncio.to_thread(files.list_files, self._root):
-            erased = await self.erased_since(0.0)
+            try:
+                erased = await self.erased_since(0.0)
+            except errors.AccessDenied as exc:
+                self._warn_once(exc)
+                return
             if erased.last_at > 0:
                 await asyncio.to_thread(scrub_files, self._root, self._policies, erased)
 
