@@ -210,9 +210,13 @@ def _report_plan(plan: ErasurePlan, is_one_database: bool) -> _PersonReport:
     rows = []
     for item in plan.found:
         store = describe_store(item.store, is_one_database=is_one_database)
-        rows.append((store, item.place, item.dataset, item.row_count))
+        count = f"at least {item.row_count:,}" if item.is_minimum else item.row_count
+        rows.append((store, item.place, item.dataset, count))
     table = output.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
-    places = [{"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count} for f in plan.found]
+    places = [
+        {"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count, "is_minimum": f.is_minimum}
+        for f in plan.found
+    ]
     document = {"dry_run": True, "places": places, "obstacles": plan.obstacles}
     if not plan.found:
         return _PersonReport(document, 0, text=NOBODY_FOUND)

@@ -193,6 +193,7 @@ class PersonRows:
         place: The location: `schema.table`, `s3://bucket/key`, a collection or a Redis key prefix.
         counts: The number of rows per time range, keyed by the range's start. Rows in no range are counted under None.
         column: The name of the column in which the person's ID was found.
+        is_minimum: Whether another column matches rows here too, which may or may not be the same rows.
     """
 
     store: str
@@ -201,6 +202,7 @@ class PersonRows:
     counts: Mapping[datetime | None, int]
     person: DataSubject
     column: str = ""
+    is_minimum: bool = False
 
     @property
     def row_count(self) -> int:

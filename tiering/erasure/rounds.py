@@ -106,7 +106,8 @@ def _find_in_dataset(
     for column in locator.survey.columns_of(dataset):
         in_databases = effects_of(dataset).find(stores, column, locator)
         for item in (*in_databases, *lake.find_person_rows(stores, column, locator, skipped_keys)):
-            places.setdefault((item.person, item.store, item.place), item)
+            key = item.person, item.store, item.place
+            places[key] = replace(places[key], is_minimum=True) if key in places else item
     return list(places.values())
 
 

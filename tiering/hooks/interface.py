@@ -61,7 +61,7 @@ class Platform(Protocol):
     def rewrite_encrypted(
         self, stores: Stores, names: Collection[str], find: Callable[[bytes], Collection[str]], wait_seconds: float
     ) -> None:
-        """After an erasure: stop using the encrypted objects that contain a document which it has deleted.
+        """After an erasure: stop using the encrypted objects and the records that contain what it has deleted.
 
         `find` returns those of the IDs that occur in some bytes. A failure is left for `search_documents` to report.
         """

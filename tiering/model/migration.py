@@ -5,11 +5,15 @@ The classes are used to detect that the migration changed the table, and to conv
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import hashlib
+import re
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import StrEnum
 
 from tiering.model.time_settings import TIERING_TIMES, TimeSettings
+
+_DIGEST_PREFIX = "sha256:"  # no SQL expression begins like this
 
 TRUNCATED = "was truncated"
 REPLACED = "was replaced by another table"
@@ -123,7 +127,8 @@ class Conversion:
 
     Attributes:
         number: An ID from the same sequence as move IDs. Old copies that earlier moves kept for undo are not converted.
-        expressions: The user's SQL expression for each column, by Iceberg field ID.
+        expressions: The user's SQL expression for each column, by Iceberg field ID. Once the conversion has
+            finished, only their digests are stored.
         retyped: For each column whose type changed, maps the new field ID to the old field ID.
         times: The time zone and date style at the start. They apply until the end, even if the database's settings
             change.
@@ -135,6 +140,20 @@ class Conversion:
     discards_rows: bool = False
     is_finished: bool = True
     times: TimeSettings = TIERING_TIMES
+
+    def digest(self, expression: str) -> str:
+        """Hash an expression, in which spacing and case matter only within quotes. A digest is returned as it is."""
+        if expression.startswith(_DIGEST_PREFIX):
+            return expression
+        tokens = re.findall(r"""('(?:\\.|[^'])*'|"[^"]*"|\$.*\$)|(\w+|\S)""", expression, re.DOTALL)
+        text = repr([self.number, *(quoted or plain.lower() for quoted, plain in tokens)])
+        return _DIGEST_PREFIX + hashlib.sha256(text.encode()).hexdigest()
+
+    def redacted(self) -> Conversion:
+        """Return a finished conversion without the text of its expressions, which can name a person."""
+        if not self.is_finished:
+            return self
+        return replace(self, expressions={field_id: self.digest(text) for field_id, text in self.expressions.items()})
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,7 @@ class TradingPlatform(Platform):
         self, stores: Stores, names: Collection[str], find: Callable[[bytes], Collection[str]], wait_seconds: float
     ) -> None:
         adoption.rewrite_encrypted(stores, names, find, wait_seconds)
+        adoption.forget_newest_ids(stores, names, wait_seconds)
 
     @override
     def search_documents(

@@ -208,12 +208,13 @@ def test_the_policy_overrides_the_inferred_layout(platform, dice, caplog):
         deals: {time: dealt, time_zone: Asia/Shanghai, subject: client}
         di*: {encrypt: true}
         smtp_settings: {encrypt: false, time: misspelt}
-        counters: {time: none}
+        counters: {time: none, subject: cleint}
         nowhere: {encrypt: true}"""
     )
     assert platform.follow()["originals"]["changed"] == 4
     assert "`nowhere` under `adopted_collections` matches no collection" in caplog.text
     assert "`time: misspelt`" in caplog.text
+    assert re.findall(r"no recent document has the field (\w+)", caplog.text) == ["cleint"]
     assert platform.follow()["originals"]["changed"] == 0
     listed = coverage(platform)
     assert listed["deals"]["time"] == "dealt (iso, Asia/Shanghai, policy)"
@@ -272,6 +273,27 @@ def test_documents_are_erased_for_good_although_their_account_is_deleted(platfor
     assert platform.query("SELECT user_id FROM chat_log") == [{"user_id": str(BOB)}]
     platform.delete([by_login, without_account, accounts()[0]], platform.twin)
     platform.assert_restores_twin()
+
+
+def test_the_newest_account_is_erased_from_the_state_of_the_adoption(platform):
+    platform.insert(accounts())
+    platform.follow()
+    assert str(BOB) in str(platform.site.sql("TABLE tiering.adopted", database="warm"))
+    done = platform.erase(BOB)
+    assert done.code == 0, done.json["text"]
+    platform.follow()
+    assert str(BOB) not in str(platform.site.sql("TABLE tiering.adopted", database="warm"))
+
+
+def test_a_dry_run_says_when_its_count_is_a_minimum(platform, dice):
+    carol = ObjectId("67d0a1b2c3d4e5f60718293c")
+    labelled = document("pairs", dice, user_id=str(carol))
+    platform.insert([*accounts(), labelled, document("pairs", dice, one=carol)])
+    platform.follow()
+    words = ("erase", "--user", carol, "--dry-run")
+    [place] = platform.site.ok(*words, "--json").json["places"]
+    assert (place["rows"], place["is_minimum"]) == (1, True)
+    assert "at least 1" in platform.site.ok(*words).out
 
 
 def test_an_erasure_without_the_backup_key_is_not_complete(platform, samples):

@@ -5,7 +5,6 @@ The comparison uses the catalog and a sample of rows, and tries to ignore ordina
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -304,13 +303,8 @@ def find_repeated_expressions(state: MigrationState, expressions: Mapping[int, s
     """
     last = state.conversion.expressions
     field_ids = (expressions.keys() & last.keys()) - {change.field_id for change in state.changes}
-    return {field_id for field_id in field_ids if _split_sql(expressions[field_id]) == _split_sql(last[field_id])}
-
-
-def _split_sql(expression: str) -> list[str]:
-    """Split SQL into tokens, so that spacing and case matter only within quotes."""
-    tokens = re.findall(r"""('(?:\\.|[^'])*'|"[^"]*"|\$.*\$)|(\w+|\S)""", expression, re.DOTALL)
-    return [quoted or plain.lower() for quoted, plain in tokens]
+    digest = state.conversion.digest
+    return {field_id for field_id in field_ids if digest(expressions[field_id]) == digest(last[field_id])}
 
 
 def find_predecessor(column: Column, stored: Sequence[Column]) -> Column | None:

@@ -6,6 +6,7 @@ transaction.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import datetime
 from functools import cache
 
@@ -58,6 +59,7 @@ def put_state(
     statement = """INSERT INTO tiering.table_evidence AS e VALUES (%s, %s, %s, %s) ON CONFLICT (dataset) DO UPDATE
                    SET version = excluded.version, state = excluded.state, sample = excluded.sample
                    WHERE e.version + 1 = excluded.version"""
+    state = replace(state, conversion=state.conversion.redacted())
     texts = _state_codec().dump_json(state).decode(), _sample_codec().dump_json(sample).decode()
     return bool(execute(connection, statement, (dataset, version + 1, *texts)))
 

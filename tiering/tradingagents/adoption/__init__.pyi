@@ -11,6 +11,7 @@ from .exports import install_exported_datasets as install_exported_datasets
 from .exports import load_export as load_export
 from .exports import read_documents as read_documents
 from .exports import require_usable_documents as require_usable_documents
+from .people import forget_newest_ids as forget_newest_ids
 from .people import list_document_ids as list_document_ids
 from .people import list_erased_names as list_erased_names
 from .people import rewrite_encrypted as rewrite_encrypted

@@ -57,6 +57,11 @@ def decide_layouts(
         if count and rule.time not in ("", NO_TIME, record.layout.time):
             text = "%s: `time: %s` under `%s` is ignored, because most documents have no time in that field."
             log.warning(text, namespace, rule.time, SECTION)
+        is_new_subject = namespace not in recorded or recorded[namespace].layout.subjects != rule.subject
+        for field in rule.subject if count and (is_new_subject or not is_quick) else ():
+            if not platform.has_field(namespace, field):
+                text = "%s: no recent document has the field %s, which is a `subject` under `%s`. Check its spelling."
+                log.warning(text, namespace, field, SECTION)
         layout = build_layout(name, record.layout.time, record.layout.time_format, rule)
         records[namespace] = replace(record, layout=layout, origin="policy" if stated_rule else "inferred")
     for rule in rules:

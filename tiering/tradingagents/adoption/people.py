@@ -24,6 +24,7 @@ from tiering.stores.mongo.server.connection import split_namespace
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption.layouts import read_layout_lookup
 from tiering.tradingagents.adoption.plan.routes import is_volatile
+from tiering.tradingagents.adoption.stores import ledger
 from tiering.tradingagents.original_rows import select_rows
 from tiering.tradingagents.originals import table
 from tiering.tradingagents.originals.mirror import CATALOG
@@ -190,6 +191,21 @@ def rewrite_encrypted(stores: Stores, names: Collection[str], find: FindNames, w
                 table.replace_vault(stores, stored.store.dataset, old_name, new_name, stored.now)
     except errors.TieringError as exc:
         log.warning("Encrypted documents could not be separated from the erased ones: %s", exc.cause)
+
+
+def forget_newest_ids(stores: Stores, names: Collection[str], wait_seconds: float) -> None:
+    """Remove the people's IDs from the record of each database's newest `_id`, which can be that of an account.
+
+    A failure is only logged, because the verification of the erasure reports what remains.
+    """
+    roles = ledger.read_roles(stores) if ledger.is_installed(stores) else None
+    if roles is None or roles.without_ids(names) == roles:
+        return
+    try:
+        with begin_operation(stores, Operation.ADOPT, wait_seconds=wait_seconds):  # a round writes this record too
+            ledger.put_roles(stores, (ledger.read_roles(stores) or roles).without_ids(names))
+    except errors.TieringError as exc:
+        log.warning("An erased ID could not be removed from the state of `tiering adopt`: %s", exc.cause)
 
 
 def list_erased_names(stores: Stores, is_erased: Callable[[str, datetime], bool]) -> tuple[set[str], str]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import product
 
@@ -112,6 +112,13 @@ class DatabaseRoles:
     def live(self) -> str:
         """The name of the database that TradingAgents-CN currently uses, or "" if none has users or it is undecided."""
         return next(iter(self.having(DatabaseRole.LIVE)), "")
+
+    def without_ids(self, ids: Collection[str]) -> DatabaseRoles:
+        """Replace each of these ObjectIds in `newest_ids` with the greatest ObjectId of the same second."""
+        newest_ids = {}
+        for name, newest_id in self.newest_ids.items():
+            newest_ids[name] = newest_id[:8].ljust(24, "f") if newest_id in ids else newest_id
+        return replace(self, newest_ids=newest_ids)
 
     def having(self, role: DatabaseRole) -> list[str]:
         """List the databases with a role, the most recently used first."""

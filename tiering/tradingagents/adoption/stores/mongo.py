@@ -264,6 +264,13 @@ class PlatformServer:
         database, name = split_namespace(namespace)
         return onboarding.infer_time_field(self._by_database(name)[database], stated_name)
 
+    def has_field(self, namespace: str, field: str) -> bool:
+        """Return whether any of a collection's 1,000 last documents has a field."""
+        database, name = split_namespace(namespace)
+        pipeline = [{"$sort": {"_id": -1}}, {"$limit": 1000}, {"$match": {field: {"$exists": True}}}, {"$count": "n"}]
+        with map_errors("inspect", namespace):
+            return bool(list(self._by_database(name)[database].aggregate(pipeline)))
+
     def is_behind_main(self, database: str, collection: str) -> bool:
         """Return whether this collection's newest `_id` in the main database is at least as new as in `database`."""
         newest_ids = []
