@@ -138,6 +138,58 @@ def test_a_credential_process_that_fails_once_is_a_transient_error(settings, exp
         put(bucket, key, b"data")
 
 
+@pytest.fixture
+def aws_variables(tmp_path, monkeypatch):
+    """Return a function that sets AWS_* variables. Without them, botocore finds no credentials and asks no server."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+
+    def set_variables(**values):
+        for name, value in (values | {"EC2_METADATA_DISABLED": "true"}).items():
+            monkeypatch.setenv(f"AWS_{name}", str(value))
+
+    return set_variables
+
+
+def test_a_changed_credentials_file_is_read_again(settings, tmp_path, aws_variables):
+    file = tmp_path / "credentials"
+    aws_variables(SHARED_CREDENTIALS_FILE=file)
+    bucket = replace(on_seaweed(settings), **chain_keys())
+    for key in ("first", "other"):
+        file.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = s\naws_session_token = t\n")
+        assert bucket.credentials().access_key == key
+    file.write_text("[default]\naws_access_key_id = half")
+    assert bucket.credentials().access_key == "other"
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "kind"),
+    [
+        (400, "InvalidIdentityToken", errors.TransientError),
+        (400, "ExpiredTokenException", errors.TransientError),
+        (403, "AccessDenied", errors.AccessDenied),
+    ],
+)
+def test_a_failed_renewal_of_a_web_identity_is_named_and_retried(settings, tmp_path, aws_variables, status, code, kind):
+    (tmp_path / "token").write_text("token")
+    body = f"<ErrorResponse><Error><Code>{code}</Code><Message>no</Message></Error></ErrorResponse>"
+    with http_proxy(settings.s3_url, lambda _: Answer(status, body.encode())) as url:
+        role = "arn:aws:iam::111122223333:role/tiering"
+        aws_variables(ROLE_ARN=role, WEB_IDENTITY_TOKEN_FILE=tmp_path / "token", ENDPOINT_URL_STS=url, MAX_ATTEMPTS=1)
+        with pytest.raises(kind, match="role's or profile's credentials"):
+            replace(on_seaweed(settings), **chain_keys()).credentials()
+
+
+def test_a_missing_sso_login_is_named(settings, tmp_path, aws_variables):
+    profile = "sso_start_url = http://127.0.0.1:1\nsso_region = eu-west-1\nsso_account_id = 1\nsso_role_name = r"
+    (tmp_path / "config").write_text(f"[default]\n{profile}\n")
+    aws_variables(CONFIG_FILE=tmp_path / "config", ENDPOINT_URL="http://127.0.0.1:1")
+    with pytest.raises(errors.AccessDenied, match="aws sso login"):
+        replace(on_seaweed(settings), **chain_keys()).credentials()
+
+
 def test_an_instance_role_is_asked_for_again(settings, tmp_path, monkeypatch):
     keys = {"AccessKeyId": "of-the-role", "SecretAccessKey": "s", "Token": "t", "Expiration": "9000-01-01T00:00:00Z"}
     failures = [Answer(503) for _ in range(5)]

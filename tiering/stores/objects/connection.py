@@ -5,14 +5,18 @@ seconds.
 from __future__ import annotations
 
 import functools
+import hashlib
 import os
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import botocore.loaders
 import botocore.session
 from botocore.config import Config
 from botocore.credentials import Credentials, ReadOnlyCredentials
+from botocore.exceptions import BotoCoreError
 from botocore.utils import determine_content_length
 from pydantic import SecretStr
 
@@ -28,6 +32,7 @@ from tiering.stores.objects.prefixes import install_prefixes
 
 _SMALL_BYTES_MAX = 1 << 20
 _METADATA_ATTEMPTS = 3
+_KEY_FILES = ("credentials", "config")
 
 
 @functools.cache
@@ -53,6 +58,26 @@ class _RotatingCredentials(Credentials):  # type: ignore[misc]
         return ReadOnlyCredentials(*(key.get_secret_value() for key in self._keys), None, None)
 
 
+class _FileCredentials(Credentials):  # type: ignore[misc]
+    """Keys from AWS's credentials file or config file, which other programs replace when temporary keys expire."""
+
+    def __init__(self, session: Any, first: Credentials) -> None:
+        super().__init__("", "")
+        self._provider = session.get_component("credential_provider").get_provider(first.method)
+        self._paths = [Path(session.get_config_variable(f"{name}_file")).expanduser() for name in _KEY_FILES]
+        self._stamps: list[bytes] = []
+        self._keys = first.get_frozen_credentials()
+
+    def get_frozen_credentials(self) -> ReadOnlyCredentials:
+        """Return the current keys, or the last ones while a file is only half written."""
+        with suppress(OSError, BotoCoreError):
+            stamps = [hashlib.sha256(path.read_bytes()).digest() for path in self._paths if path.exists()]
+            if stamps != self._stamps and (credentials := self._provider.load()):
+                self._keys = credentials.get_frozen_credentials()
+                self._stamps = stamps
+        return self._keys
+
+
 def create_session() -> Any:
     """Create a botocore session that retries requests for the instance role's credentials.
 
@@ -75,7 +100,8 @@ def find_credentials(access_key: SecretStr, secret_key: SecretStr) -> Credential
     if access_key.get_secret_value():
         return _RotatingCredentials(access_key, secret_key)
     with map_errors("find credentials for", "object store"):
-        credentials = create_session().get_credentials()
+        session = create_session()
+        credentials = session.get_credentials()
     if credentials is None:
         hint = "Set TIERING_S3_ACCESS_KEY and TIERING_S3_SECRET_KEY, or give this machine an AWS profile or role."
         if is_instance_metadata_disabled():
@@ -88,6 +114,8 @@ def find_credentials(access_key: SecretStr, secret_key: SecretStr) -> Credential
         # botocore does not distinguish a machine without a role from a metadata service that missed its answers.
         cause = "no S3 credentials are configured, and the instance metadata service returned no role"
         raise StoreUnavailable("find credentials for", "object store", cause, hint)
+    if credentials.method in ("shared-credentials-file", "config-file"):
+        return _FileCredentials(session, credentials)
     return credentials
 
 

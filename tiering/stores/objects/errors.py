@@ -41,6 +41,10 @@ _BY_CODE: dict[str, type[TieringError]] = {
     "ObjectNotInActiveTierError": errors.InDeepArchive,
 }
 
+_CREDENTIAL_OPERATIONS = ("AssumeRole", "AssumeRoleWithWebIdentity", "GetRoleCredentials")
+# The identity provider can recover, and Kubernetes replaces a token file that is out of date.
+_PASSING_CREDENTIAL_CODES = ("IDPCommunicationError", "InvalidIdentityToken", "ExpiredTokenException", "ExpiredToken")
+
 _BY_STATUS: dict[int, type[TieringError]] = {
     401: errors.AccessDenied,
     403: errors.AccessDenied,
@@ -112,6 +116,7 @@ _HINTS_BY_CAUSE = {
     "PublicEndpointForbidden": "This account may not use OSS's public endpoint. Run in the bucket's region, with "
     "https://s3.oss-REGION-internal.aliyuncs.com, or use a region outside the Chinese mainland.",
     "Error when retrieving credentials": f"Check the source of the role's or profile's credentials. {RETRY_HINT}",
+    "ExpiredToken": "Renew the temporary keys. Tiering rereads AWS's credentials file, but not its environment.",
     "CERTIFICATE_VERIFY_FAILED": "If the store has a private CA, add `?ca_file=/path/to/ca.pem` to its URL.",
 }
 
@@ -142,6 +147,8 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
     if isinstance(exc, exceptions.EndpointConnectionError | exceptions.ConnectTimeoutError):
         return errors.store_down("S3", operation, subject, cause, hint)
     hint = next((text for word, text in _HINTS_BY_CAUSE.items() if word in cause), hint)
+    if isinstance(exc, exceptions.SSOError | exceptions.TokenRetrievalError):
+        hint = "Run `aws sso login` for the AWS profile, and then run this again."
     summary = next((text for word, text in _SUMMARIES_BY_CAUSE.items() if word in cause), "")
     return family(operation, subject, cause, hint).with_summary(summary)
 
@@ -165,6 +172,10 @@ def _classify_response(exc: exceptions.ClientError) -> tuple[type[TieringError],
         cause += f" {details}"
     if retry_after := exc.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("retry-after"):
         cause += f" (Retry-After: {retry_after})"
+    if exc.operation_name in _CREDENTIAL_OPERATIONS:
+        cause = f"Error when retrieving credentials with {exc.operation_name}: {cause}"
+        if code in _PASSING_CREDENTIAL_CODES:
+            return errors.StoreUnavailable, cause
     # The message is checked first, because a store may report a full disk under a generic code.
     if any(word in message.lower() for word in _FULL_WORDS):
         return errors.StoreFull, cause
