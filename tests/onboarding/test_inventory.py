@@ -44,6 +44,10 @@ ANY_TABLE = {
     "positive": "ALTER TABLE {t} ADD amount positive",
     "constraint recent": "ALTER TABLE {t} ADD CONSTRAINT recent CHECK (id > 1) NOT VALID",
     "1000 columns": "ALTER TABLE {t} " + ", ".join(f"ADD c{number} bool" for number in range(997)),
+    # A stand-in for Citus, which records this dependency for each of its tables.
+    "managed by Citus": """CREATE EXTENSION tcn; UPDATE pg_extension SET extname = 'citus' WHERE extname = 'tcn';
+        INSERT INTO pg_depend SELECT 'pg_class'::regclass, '{t}'::regclass, 0, tableoid, oid, 0, 'n'
+        FROM pg_extension WHERE extname = 'citus'""",
     "not known to be safe": "ALTER TABLE {leaf} SET (user_catalog_table)",
 }
 ORDINARY_TABLE = {

@@ -8,6 +8,7 @@ import pytest
 from tiering import errors
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.unfit_documents import UNFIT_CODES, find_refusal
 
 UNFIT = {"_id": 1, "place": [0, 200], "name": "Private"}
 BATCH = RawBatch.from_bytes(bson.encode(UNFIT))
@@ -46,3 +47,10 @@ def test_an_index_of_ours_that_refuses_a_document_stays(server):
     with pytest.raises(errors.PermanentError, match="parallel arrays"):
         server.insert_missing("places", RawBatch.from_bytes(bson.encode({"_id": 1, "a": [1], "b": [2]})))
     assert "tiering_by_a_b" in server.database.places.index_information()
+
+
+@pytest.mark.parametrize("code", [16755, 16756, 510], ids=["8.0", "8.0 without keys", "9.0"])
+def test_an_invalid_location_names_the_geospatial_index(code):
+    indexes = [{"name": "by_name", "key": {"name": 1}}, {"name": "by_place", "key": {"place": "2dsphere"}}]
+    assert find_refusal({"code": code}, indexes).index_names == ("by_place",)
+    assert code in UNFIT_CODES

@@ -130,6 +130,9 @@ KINDS = {
         _ALWAYS, "{table} is a foreign table",
         "Tier a table that stores all of its rows itself. If Tiger Cloud has tiered chunks of a hypertable, call its "
         "`remove_tiering_policy`, then `untier_chunk` for each of them, and then `disable_tiering`.")),
+    "citus table": ItemKind(
+        _ALWAYS, "{table} is managed by Citus, which keeps its rows in shards",
+        "Tier a table that stores all of its rows itself. `undistribute_table` turns a Citus table into one."),
     "relkind p": ItemKind(
         _OF_PARTITION, "it has partitions of its own",
         "Replace it with an ordinary partition, or name it as the `table` of a dataset of its own."),

@@ -19,7 +19,7 @@ _TYPES_AND_REASONS = {
     17261: ("text", "the language field is not a string"),
     17262: ("text", "MongoDB does not know the value of the language field"),
     **dict.fromkeys((388, 16732), ("text", "the index keys are too large")),
-    **dict.fromkeys((16755, 16756), ("2dsphere", "a location is not valid")),
+    **dict.fromkeys((510, 16755, 16756), ("2dsphere", "a location is not valid")),  # 510 since MongoDB 9.0
     **dict.fromkeys((13026, 13027, 13067, 13068, 16804), ("2d", "a location is not valid")),
     16766: ("hashed", "a field of a hashed index is an array"),
     _PARALLEL_ARRAYS: ("", "two fields of the index are arrays"),

@@ -51,7 +51,9 @@ _DEPENDENCIES = """
     WHERE refclassid = 'pg_type'::regclass AND deptype <> 'i'
       AND refobjid = ANY (ARRAY[c.reltype, (SELECT typarray FROM pg_type WHERE oid = c.reltype)])
     UNION ALL
-    SELECT 'uses ' || refclassid::regclass, pg_describe_object(refclassid, refobjid, 0), '' FROM pg_depend
+    SELECT CASE WHEN refclassid = 'pg_extension'::regclass
+                 AND (SELECT extname FROM pg_extension WHERE oid = refobjid) = 'citus' THEN 'citus table'
+                ELSE 'uses ' || refclassid::regclass END, pg_describe_object(refclassid, refobjid, 0), '' FROM pg_depend
     WHERE classid = 'pg_class'::regclass AND objid = c.oid"""
 
 _SETTINGS = """
