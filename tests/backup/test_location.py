@@ -99,6 +99,10 @@ def test_warning_names_only_a_location_on_the_disk_of_the_data(tmp_path):
     assert "a lost disk loses both" in warning(tmp_path, **LAKE)
     assert str(tmp_path) in warning(tmp_path, backup_dir=tmp_path)
     assert not warning(Path("/dev"), backup_dir=tmp_path)
+    only_prefect = tmp_path / "remote" / ".stack"
+    only_prefect.mkdir(parents=True)
+    (only_prefect.parent / ".env").write_text("TIERING_HOT_PG_URL=postgresql://db.example/a\nTIERING_LAKE=s3://lake\n")
+    assert not warning(only_prefect, backup_dir=tmp_path)
     assert not warning(tmp_path / "no stack", backup_dir=tmp_path)
     assert not warning(tmp_path, **LAKE | {"s3_url": "https://s3.example"})
     assert not warning(tmp_path, **LAKE, backup_s3_url="https://s3.example", **KEYS)

@@ -85,7 +85,7 @@ def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) 
     location = ""
     if isinstance(objects, BackupDirectory):
         with suppress(OSError):  # no embedded stack, or no such directory
-            if objects.root.stat().st_dev == stack_dir.stat().st_dev:
+            if objects.root.stat().st_dev == stack_dir.stat().st_dev and _has_data(stack_dir):
                 location = str(objects.root)
         lake = parse_lake(settings.lake) if settings.lake else ""
         with suppress(OSError):
@@ -98,6 +98,14 @@ def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) 
     if not location:
         return ""
     return f"backups are in {location}, on the same disk as the data, so a lost disk loses both"
+
+
+def _has_data(stack_dir: Path) -> bool:
+    """Return False if the embedded servers' directory has only Prefect's files, because the user provides the rest."""
+    from tiering.embedded import find_given_services
+
+    is_given = {"postgres", "s3"} <= find_given_services(stack_dir, stack_dir.parent / ".env")
+    return not is_given or any(stack_dir.glob("mongo/*"))
 
 
 def warn_about_backup_location(env: Path, stack_dir: Path, warn: Callable[[str], None]) -> None:

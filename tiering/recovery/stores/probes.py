@@ -89,4 +89,5 @@ def write_to_redis(url: SecretStr) -> str:
                     f"the restored cluster is not healthy; {slot_count} of {SLOTS} slots are served",
                     "Take a full backup, and run the drill again.",
                 )
-        return f"{SLOTS} slots, {plural(int(client.dbsize(**routing)), 'key')}"
+        keys = plural(int(client.dbsize(**routing)), "key")
+        return f"{SLOTS} slots, {keys}" if routing else keys

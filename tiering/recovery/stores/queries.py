@@ -85,12 +85,17 @@ def query_postgres(
     database: Postgres, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False
 ) -> QueryAnswer:
     """Run a SELECT in a read-only transaction. Its rows are computed and counted on the server."""
-    statement = f"""SELECT count(*), left(min(to_jsonb(tiering_probe.*) ->> '{SUMMARY}'), {SUMMARY_LENGTH_MAX})
-                    FROM ({limited_query(text, 0 if is_dry else rows_max)}) AS tiering_probe"""
     milliseconds = min(limit // timedelta(milliseconds=1), _MILLISECONDS_MAX)
     with database.transaction("probe", database.name, read_only=True) as connection:
         execute(connection, "SET LOCAL tiering.cold_rows = omit; SET LOCAL statement_timeout = %s", (milliseconds,))
         try:
+            with connection.cursor() as cursor:
+                cursor.execute(limited_query(text, 0))
+                has_summary = SUMMARY in [column.name for column in cursor.description or ()]
+            # Every value is read through its text form, because some, such as curved geometries, have no JSON form.
+            summary_sql = f"to_jsonb(tiering_probe.{SUMMARY}) #>> '{{}}'" if has_summary else "NULL"
+            statement = f"""SELECT count(ROW(tiering_probe.*)::text), left(min({summary_sql}), {SUMMARY_LENGTH_MAX})
+                            FROM ({limited_query(text, 0 if is_dry else rows_max)}) AS tiering_probe"""
             [(rows, summary)] = fetch(connection, statement)
         except psycopg2.Error as exc:
             if exc.pgcode == _CANCELLED:
