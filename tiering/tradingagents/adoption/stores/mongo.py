@@ -267,7 +267,8 @@ class PlatformServer:
     def has_field(self, namespace: str, field: str) -> bool:
         """Return whether any of a collection's 1,000 last documents has a field."""
         database, name = split_namespace(namespace)
-        pipeline = [{"$sort": {"_id": -1}}, {"$limit": 1000}, {"$match": {field: {"$exists": True}}}, {"$count": "n"}]
+        pipeline: list[dict[str, Any]] = [{"$sort": {"_id": -1}}, {"$limit": 1000}]
+        pipeline += [{"$match": {field: {"$exists": True}}}, {"$count": "n"}]
         with map_errors("inspect", namespace):
             return bool(list(self._by_database(name)[database].aggregate(pipeline)))
 
