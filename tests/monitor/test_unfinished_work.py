@@ -209,10 +209,10 @@ def test_a_finished_conversion_keeps_no_id_and_is_still_not_repeated(orders):
     expression = "CASE person WHEN 'anna' THEN total * 2 ELSE total + 1 END"
     orders.both(f"UPDATE {{}} SET total = {expression}")
     orders.ok("convert", "orders", "--set", f"total = {expression}")
-    orders.ok("convert", "orders", "--set", f"total = {expression.lower()}")
 
     assert orders.ok(*ERASE, "--json").json["complete"]
 
+    orders.ok("convert", "orders", "--set", f"total = {expression.lower()}")
     orders.sql("DELETE FROM plain WHERE person = 'anna'")
     require_settled(orders)
 

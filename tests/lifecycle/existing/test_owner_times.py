@@ -301,7 +301,9 @@ def test_the_default_engine_warns_only_if_the_rows_bring_a_difference_out(shop):
     def warnings_of(statement):
         return " ".join(shop.ok("query", statement, "--json").json.get("warnings", ()))
 
-    assert not any(map(warnings_of, statements))
+    *listed, unlisted = map(warnings_of, statements)
+    assert listed == ["", "", ""]
+    assert ("not known to give" in unlisted, "leaves them unchanged" in unlisted) == (True, False)
     assert "treats some different texts as equal" in warnings_of("SELECT count(DISTINCT buyer) FROM orders")
     shop.own("INSERT INTO orders (id, due, city) VALUES (100, 'Yak', 'Évry')")
     for statement, cause in statements.items():

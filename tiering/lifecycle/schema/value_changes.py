@@ -24,7 +24,7 @@ from tiering.lifecycle.plan.value_changes import (
 )
 from tiering.lifecycle.schema.columns import ColumnLayout, column_aligner, read_layout, record_layout, warm_columns
 from tiering.lifecycle.schema.dropped_tables import find_lost_columns
-from tiering.model import Column, Dataset, Tier
+from tiering.model import Column, Dataset, State, Tier
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.migration import LOST, REPLACED, ChangeKind, MigrationState, SampledRow, ValueChange
 from tiering.model.unfinished import UnfinishedWork, WorkKind
@@ -297,14 +297,18 @@ def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> No
 def require_no_open_update(stores: Stores, dataset: Dataset, operation: str) -> None:
     """Raise AlreadyExists if an update is unfinished, because the operation could keep it from ever being finished.
 
-    While a migration awaits its conversion, the update can be neither finished nor undone, so only warn then.
+    While a migration awaits its conversion, the update can be neither finished nor undone, so only warn then. Also
+    only warn if the update has failed in its first time range, for example on a constraint.
     """
     update = read_change_state(stores, dataset).open_update
     if update is None:
         return
+    moves = stores.ledger.moves(dataset.name, [State.COMMITTED, State.RECLAIMED])
+    own_moves = [move for move in moves if move.correction.number == update.number]
+    has_changes = any(not (move.correction.is_undone or move.details.undone_generation) for move in own_moves)
     work = UnfinishedWork(WorkKind.UPDATE if update.digest else WorkKind.UNDO_UPDATE, dataset.name, update.number)
     state = record_changes(stores, dataset, warns=False)[1].state
-    if state.changes or not state.conversion.is_finished:
+    if not has_changes or state.changes or not state.conversion.is_finished:
         log.warning("Note that %s. Afterwards, see `tiering status`.", work.cause)
         return
     raise errors.AlreadyExists(operation, dataset.name, f"update {update.number} has not finished", work.remedy)
