@@ -127,7 +127,8 @@ def test_install_creates_missing_buckets_so_that_the_monitor_hears_from_s3(site)
     assert site.s3().get_bucket_versioning(Bucket=site.setting("lake_bucket"))["Status"] == "Enabled"
     site.ok("install", "--enable-object-lock")  # no dataset needs it
     assert site.s3().get_object_lock_configuration(Bucket=site.setting("lake_bucket"))
-    assert site.s3().get_bucket_versioning(Bucket=site.setting("files_bucket"))["Status"] == "Enabled"
+    buckets = [bucket["Name"] for bucket in site.s3().list_buckets()["Buckets"]]
+    assert site.setting("files_bucket") not in buckets, "only datasets of files need it"
 
 
 def quietly(site, *words, codes=(0,)):

@@ -211,6 +211,7 @@ def test_a_finished_conversion_keeps_no_id_and_is_still_not_repeated(orders):
     orders.ok("convert", "orders", "--set", f"total = {expression}")
 
     assert orders.ok(*ERASE, "--json").json["complete"]
+    assert "anna" not in str(orders.sql("SELECT state FROM tiering.table_evidence"))
 
     orders.ok("convert", "orders", "--set", f"total = {expression.lower()}")
     orders.sql("DELETE FROM plain WHERE person = 'anna'")
