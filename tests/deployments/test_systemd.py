@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from deployments.runtime.systemd import save_units, write_unit
+from tests.cli.new_project import POLICY
 from tests.support.difficult import TEXTS, covers
 from tests.support.servers.receivers import http_receiver
 from tests.support.setups.installation import Installation
@@ -25,6 +26,8 @@ def print_unit(project, **variables):
 
 def test_exported_settings_are_named_and_required_but_not_printed(tmp_path):
     (tmp_path / ".env").write_text("TIERING_FAN_OUT=2\n")
+    # With only this URL, the project needs a policy of its own, which decides about the units.
+    (tmp_path / "policies.yaml").write_text(POLICY.format(ages="{warm_to_cold: 1mo, retention: never}", unit="1mo"))
     unit, note = print_unit(tmp_path, TIERING_FAN_OUT="2", TIERING_HOT_PG_URL="postgresql://u:hunter2@db.invalid/x")
     assert f" up --foreground --dir {tmp_path}/.stack\n" in unit
     assert "EnvironmentFile=/etc/default/tiering\n" in unit
