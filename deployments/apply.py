@@ -238,8 +238,9 @@ def lake_of(settings: dict[str, str]) -> str:
 
     Return "" for a local endpoint, whose port may change, and for a directory.
     """
-    host = re.sub(r"^\w+://([^/]*@)?|[:/].*", "", settings.get("TIERING_S3_URL", ""))
-    if (lake := settings.get("TIERING_LAKE", "")) and not lake.startswith("s3://"):
+    lake, _, endpoint = settings.get("TIERING_LAKE", "").partition("?endpoint=")
+    host = re.sub(r"^\w+://([^/]*@)?|[:/].*", "", endpoint or settings.get("TIERING_S3_URL", ""))
+    if lake and not lake.startswith("s3://"):
         return ""
     if lake and not host:
         return lake

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from deployments.apply import lake_of
 from tiering import errors
 from tiering.embedded import find_given_services
 from tiering.settings import load_settings
@@ -49,6 +50,18 @@ def test_a_bucket_is_on_aws_unless_a_server_is_named(load, variables, region, ur
     assert (settings.lake_bucket, settings.s3_region, settings.s3_url) == ("company/tiering/lake", region, url)
 
 
+@pytest.mark.parametrize("url", ["http://127.0.0.1:2", "https://s3.invalid/path?checksum=md5&ca_file=/etc/ca.pem"])
+def test_the_address_can_name_the_server_which_then_also_holds_the_backups(load, url):
+    settings = load(LAKE=f"s3://company/lake?endpoint={url}")
+    assert (settings.lake_bucket, settings.s3_url) == ("company/lake", url)
+    backups = open_backup_location(settings)
+    assert (backups.endpoint_url, backups.bucket) == (url, "tiering-backup")
+    assert load(LAKE=settings.lake, S3_URL=url).s3_url == url
+    assert lake_of({"TIERING_LAKE": settings.lake}) == lake_of(
+        {"TIERING_LAKE": "s3://company/lake", "TIERING_S3_URL": url}
+    )
+
+
 @pytest.mark.parametrize("lake", ["/mnt/lake", "s3://company/lake"])
 def test_backups_and_files_never_go_to_a_default_name_on_aws(load, lake):
     settings = load(LAKE=lake)
@@ -66,6 +79,11 @@ def test_backups_and_files_never_go_to_a_default_name_on_aws(load, lake):
         *(({"LAKE": lake}, "absolute path") for lake in ("lake", "~/lake", "/", "/a/../b", "file://host/a", "s3://")),
         *(({"LAKE": f"/mnt/a{character}b"}, "misread the character") for character in "=*?[{#%\\\n"),
         ({"LAKE": "gs://lake"}, "only the S3 API"),
+        *(
+            ({"LAKE": f"s3://lake?{option}"}, "write s3://bucket/prefix.endpoint=")
+            for option in ("", "region=eu", "endpoint=", "endpoint=host:9000", "endpoint=http://key:secret@host")
+        ),
+        ({"LAKE": "s3://lake?endpoint=http://a.invalid", "S3_URL": "http://b.invalid"}, "names another server"),
         ({"LAKE": "/mnt/lake", "LAKE_BUCKET": "tiering-lake"}, "TIERING_LAKE_BUCKET names another location"),
         ({"S3_URL": "http://127.0.0.1:1", "LAKE_BUCKET": "/mnt/lake"}, "write bucket or bucket/prefix"),
         *(({"S3_URL": url}, "belongs in TIERING_LAKE") for url in ("s3://lake", "file:///mnt/lake", "/mnt/lake")),

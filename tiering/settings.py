@@ -41,7 +41,7 @@ from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.backup import REREAD_PERCENT
-from tiering.model.buckets import check_endpoint, is_directory, normalize_location, parse_lake
+from tiering.model.buckets import check_endpoint, is_directory, normalize_location, parse_lake, split_lake_endpoint
 from tiering.model.catalogs import parse_catalogs
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 
@@ -84,8 +84,8 @@ class LakeLocation(BaseSettings):
     lake: str = Field(
         default="",
         description="Tiering stores the Parquet files of moved rows here. Write the absolute path of a directory, or "
-        "`s3://bucket/prefix`. The bucket is on AWS, unless `TIERING_S3_URL` names another server. See "
-        "docs/reference/object-stores.md.",
+        "`s3://bucket/prefix`. The bucket is on AWS, unless you append `?endpoint=https://host:port` or set "
+        "`TIERING_S3_URL`. See docs/reference/object-stores.md.",
     )
 
     @model_validator(mode="before")
@@ -98,7 +98,11 @@ class LakeLocation(BaseSettings):
             raise ValueError("the variable TIERING_LAKE_BUCKET names another location, so remove one of them")
         derived = {"lake_bucket": location}
         defaults = {}
-        if not values.get("s3_url"):
+        if endpoint := split_lake_endpoint(values["lake"])[1]:
+            if str(values.get("s3_url") or endpoint).rstrip("/") != endpoint.rstrip("/"):
+                raise ValueError("the variable TIERING_S3_URL names another server, so remove one of them")
+            derived["s3_url"] = endpoint
+        elif not values.get("s3_url"):
             # On AWS, a bucket with one of the default names would be a stranger's.
             defaults = {"files_bucket": ""} | ({} if values.get("backup_s3_url") else {"backup_bucket": ""})
             derived["s3_url"] = ""

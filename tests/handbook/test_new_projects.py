@@ -70,11 +70,6 @@ def test_the_commands_for_going_to_production_work(fresh_settings):
     page = "../handbook/production"
     with open_shop() as shop, http_receiver() as (webhook_port, _):
         shop.create_tables()
-        keys = {
-            "TIERING_S3_URL": fresh_settings.s3_url,
-            "TIERING_S3_ACCESS_KEY": fresh_settings.s3_access_key.get_secret_value(),
-            "TIERING_S3_SECRET_KEY": fresh_settings.s3_secret_key.get_secret_value(),
-        }
         shell = shop.shell
         servers = {
             "postgresql://owner:password@db.example.com/shop": shop.url,
@@ -82,8 +77,18 @@ def test_the_commands_for_going_to_production_work(fresh_settings):
             "jsons://alerts.example.com/tiering": f"json://127.0.0.1:{webhook_port}",
         }
         shell.follow(page, "1. Configure", fill=servers | shop.places(VAULT))
-        with (shop.directory / ".env").open("a") as settings:
-            settings.writelines(f"{name}={value}\n" for name, value in keys.items())
+        # The commands above write the settings for AWS, and the test has an S3 server of its own.
+        servers |= {
+            "https://s3.example.com:9000": fresh_settings.s3_url,
+            "=ACCESS": f"={fresh_settings.s3_access_key.get_secret_value()}",
+            "=SECRET": f"={fresh_settings.s3_secret_key.get_secret_value()}",
+        }
+        settings = code_block(page, "1. Configure", "ini")
+        for example, value in servers.items():
+            settings = settings.replace(example, value)
+        assert len(settings.split()) == 5
+        # Other tests share the server, and so its default bucket for backups.
+        (shop.directory / ".env").write_text(f"{settings}\nTIERING_BACKUP_BUCKET={fresh_settings.backup_bucket}\n")
         shell.follow(page, "2. Grant the privileges", fill={"db.example.com": f"127.0.0.1:{shop.port}"})
         shell.follow(page, "3. Install")
         shell.follow(page, "4. Write the service file")

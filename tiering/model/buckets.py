@@ -116,13 +116,27 @@ def check_endpoint(text: str) -> str:
     return text
 
 
+def split_lake_endpoint(text: str) -> tuple[str, str]:
+    """Split `s3://bucket/prefix?endpoint=URL` into the address and the URL, which is empty if there is none.
+
+    Raises:
+        ValueError: The URL is malformed, or contains credentials.
+    """
+    if not text.startswith("s3://") or "?" not in text:
+        return text, ""
+    address, _, option = text.partition("?")
+    if not re.fullmatch(r"endpoint=https?://[^/?@\s]+([/?]\S*)?", option):
+        raise ValueError("write s3://bucket/prefix?endpoint=https://host:port, without credentials")
+    return address, check_endpoint(option.removeprefix("endpoint="))
+
+
 def parse_lake(text: str) -> str:
     """Return the location that a value of TIERING_LAKE names: a directory's absolute path, or `bucket/prefix`.
 
     Raises:
         ValueError: The text is neither, or the path has a character that query engines would misread.
     """
-    scheme, _, rest = text.partition("://")
+    scheme, _, rest = split_lake_endpoint(text)[0].partition("://")
     if scheme == "s3" and rest:
         return normalize_location(rest)
     if scheme in _OTHER_CLOUDS:
